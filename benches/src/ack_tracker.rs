@@ -99,7 +99,11 @@ impl AckTracker {
     ///
     /// # Errors
     /// Returns the first recorded failure.
-    pub fn finish(&self, send_delay: Latencies, last_send_time: Duration) -> Result<PublishStats, BenchError> {
+    pub fn finish(
+        &self,
+        send_delay: Latencies,
+        last_send_time: Duration,
+    ) -> Result<PublishStats, BenchError> {
         let mut inner = self.inner.lock();
         if let Some(error) = inner.error.take() {
             return Err(error);
@@ -157,7 +161,10 @@ mod tests {
         assert_eq!((stats.total_acked, stats.measured_acks, stats.ack_latency.count()), (4, 2, 2));
         assert_eq!((stats.last_ack_time, stats.last_send_time), (ms(230), ms(190)));
         let max_latency_micros = stats.ack_latency.quantiles().unwrap().max;
-        assert!(max_latency_micros.abs_diff(40_000) <= 40, "counted from when it was due: {max_latency_micros}");
+        assert!(
+            max_latency_micros.abs_diff(40_000) <= 40,
+            "counted from when it was due: {max_latency_micros}"
+        );
     }
 
     #[tokio::test]

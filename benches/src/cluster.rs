@@ -182,14 +182,18 @@ impl Cluster {
             Self::Meridian(cluster) => {
                 let first_region = &cluster.regions()[0];
                 match batching {
-                    BatchMode::Batched => Sender::Sdk(SdkPublisher::new(first_region, stream, None, tracker).await?),
+                    BatchMode::Batched => {
+                        Sender::Sdk(SdkPublisher::new(first_region, stream, None, tracker).await?)
+                    }
                     BatchMode::SizedBatches(bytes) => {
                         Sender::Sdk(SdkPublisher::new(first_region, stream, Some(bytes), tracker).await?)
                     }
                     BatchMode::Single => {
                         Sender::Streaming(StreamingPublisher::new(first_region, stream, tracker).await?)
                     }
-                    BatchMode::UnaryCall => Sender::Unary(UnaryPublisher::new(first_region, stream, tracker).await?),
+                    BatchMode::UnaryCall => {
+                        Sender::Unary(UnaryPublisher::new(first_region, stream, tracker).await?)
+                    }
                 }
             }
             Self::JetStream(servers) => {
@@ -332,10 +336,17 @@ mod tests {
         let mut sender = cluster.connect_sender(STREAM, batching, Arc::clone(&tracker)).await.unwrap();
         for index in event_indexes {
             let due_time = tracker.clock().now();
-            sender.send(events.key(index), events.value(EventStamp { index, due_time }), due_time).await.unwrap();
+            sender
+                .send(events.key(index), events.value(EventStamp { index, due_time }), due_time)
+                .await
+                .unwrap();
         }
         sender.finish().await.unwrap();
-        assert_eq!(tracker.finish(Latencies::new(), Duration::ZERO).unwrap().total_acked, count, "{batching:?}");
+        assert_eq!(
+            tracker.finish(Latencies::new(), Duration::ZERO).unwrap().total_acked,
+            count,
+            "{batching:?}"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -381,8 +392,10 @@ mod tests {
             .unwrap();
         let region = &meridian.regions()[0];
         let tls = TlsOptions::default().with_ca(&region.credentials.as_ref().unwrap().ca_path);
-        let anonymous_client = Client::connect(vec![region.endpoint.clone()], ClientOptions::default()).unwrap();
-        let rejection = anonymous_client.with_tls(&tls).unwrap().admin().get_stream(STREAM).await.unwrap_err();
+        let anonymous_client =
+            Client::connect(vec![region.endpoint.clone()], ClientOptions::default()).unwrap();
+        let rejection =
+            anonymous_client.with_tls(&tls).unwrap().admin().get_stream(STREAM).await.unwrap_err();
         assert!(
             matches!(&rejection, SdkError::Refused(error) if error.reason == Reason::Unauthenticated),
             "{rejection}"

@@ -24,7 +24,11 @@ const APPEND_FILE_BYTES: usize = 256 << 20;
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn measure_appends(dir: &Path, block_bytes: usize, duration: Duration) -> Result<Outcome, BenchError> {
+pub async fn measure_appends(
+    dir: &Path,
+    block_bytes: usize,
+    duration: Duration,
+) -> Result<Outcome, BenchError> {
     with_temp_file(dir, move |path| {
         write_file(path, APPEND_FILE_BYTES as u64, false)?;
         let file = OpenOptions::new().write(true).open(path)?;

@@ -16,7 +16,7 @@ use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Sender;
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::pace::{EventGenerator, SendSchedule, EventStamp};
+use crate::pace::{EventGenerator, EventStamp, SendSchedule};
 use crate::plan::{PublishLoad, Timings};
 
 /// Nice value of the open-loop sender thread, which would fall behind on a fully loaded machine. It has no effect if

@@ -210,7 +210,12 @@ async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
         }
         return Ok(true);
     }
-    let plan = run::RunPlan { rows: args.selected_rows()?, timings: args.timings(), dir, records_path: args.records_path() };
+    let plan = run::RunPlan {
+        rows: args.selected_rows()?,
+        timings: args.timings(),
+        dir,
+        records_path: args.records_path(),
+    };
     let run = plan.run().await?;
     let report = run.report();
     match args.output_path() {
@@ -274,10 +279,14 @@ mod tests {
     fn filters_rows_cases_and_targets_by_name() {
         assert!(parse_args(&["--only", "nosuch"]).selected_rows().is_err());
         assert!(parse_args(&["--only", "lag-5000", "--case", "nosuch"]).selected_rows().is_err());
-        let filtered_args = parse_args(&["--only", "lag-5000", "--case", "meridian", "--case", "jetstream-lazy"]);
+        let filtered_args =
+            parse_args(&["--only", "lag-5000", "--case", "meridian", "--case", "jetstream-lazy"]);
         let rows = filtered_args.selected_rows().unwrap();
         assert_eq!((rows.len(), rows[0].cases.len()), (1, 2));
         assert!(rows[0].targets.iter().all(|figure| figure.baseline_case == Some("jetstream-lazy")));
-        assert!(parse_args(&["--full"]).selected_rows().unwrap().len() > parse_args(&[]).selected_rows().unwrap().len());
+        assert!(
+            parse_args(&["--full"]).selected_rows().unwrap().len()
+                > parse_args(&[]).selected_rows().unwrap().len()
+        );
     }
 }

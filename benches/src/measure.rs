@@ -13,7 +13,9 @@ use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::load;
-use crate::plan::{BatchMode, Case, Preload, PublishLoad, Timings, Topology, VALUE_BYTES, MAX_IN_FLIGHT_EVENTS, Workload};
+use crate::plan::{
+    BatchMode, Case, MAX_IN_FLIGHT_EVENTS, Preload, PublishLoad, Timings, Topology, VALUE_BYTES, Workload,
+};
 use crate::read::{self, ReadStats};
 use crate::record::Outcome;
 use crate::site::Site;
@@ -90,7 +92,8 @@ impl BenchRunner<'_> {
                 if case.topology.has_mirror() {
                     cluster.start_mirroring(MEASURED_STREAM).await?;
                 }
-                let outcome = self.measure_publish(&cluster, case.topology, load, (MEASURED_STREAM, 0)).await?;
+                let outcome =
+                    self.measure_publish(&cluster, case.topology, load, (MEASURED_STREAM, 0)).await?;
                 cluster.verify(MEASURED_STREAM, outcome.events).await?;
                 let way = cluster.io_mode();
                 cluster.shutdown().await?;
@@ -119,7 +122,8 @@ impl BenchRunner<'_> {
             cluster.start_mirroring(WARM_UP_STREAM).await?;
         }
         // Limit in-flight events, because some clients and servers cannot cope with unbounded single-event messages.
-        let in_flight_limit = matches!(load.batching, BatchMode::Single | BatchMode::UnaryCall).then_some(MAX_IN_FLIGHT_EVENTS);
+        let in_flight_limit =
+            matches!(load.batching, BatchMode::Single | BatchMode::UnaryCall).then_some(MAX_IN_FLIGHT_EVENTS);
         let load = PublishLoad {
             target_rate: None,
             reader_count: 0,
@@ -170,7 +174,8 @@ impl BenchRunner<'_> {
         load: PublishLoad,
         (stream, prior_events): (&str, u64),
     ) -> Result<u64, BenchError> {
-        let timings = Timings { warm_up: Duration::ZERO, measured_period: warm::LOAD_DURATION, ..self.timings };
+        let timings =
+            Timings { warm_up: Duration::ZERO, measured_period: warm::LOAD_DURATION, ..self.timings };
         let sent_events = self.send_load(cluster, stream, load, timings).await?.total_acked;
         if topology.has_mirror() {
             self.wait_until_mirrored(cluster, stream, prior_events + sent_events).await?;
@@ -265,7 +270,8 @@ impl BenchRunner<'_> {
             // Connect on the readers' runtime, because a connection is driven by the runtime that created it.
             let connecting = cluster.connect_reader(topology.regions().len() - 1, stream);
             let reader = tokio::task::block_in_place(|| runtime.block_on(connecting))?;
-            let reading = read::read_all_events(reader, self.timings.warm_up, clock_rx.clone(), total_rx.clone());
+            let reading =
+                read::read_all_events(reader, self.timings.warm_up, clock_rx.clone(), total_rx.clone());
             readers.push(runtime.spawn(reading));
         }
         let nodes = cluster.nodes();

@@ -231,7 +231,8 @@ impl Benchmark {
         self.cases.retain(is_selected);
         let names: Vec<&str> = self.cases.iter().map(|case| case.name.as_str()).collect();
         self.targets.retain(|target| {
-            names.contains(&target.subject_case) && target.baseline_case.is_none_or(|theirs| names.contains(&theirs))
+            names.contains(&target.subject_case)
+                && target.baseline_case.is_none_or(|theirs| names.contains(&theirs))
         });
     }
 }

@@ -11,7 +11,7 @@ use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Reader;
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::pace::{LoadClock, EventStamp};
+use crate::pace::{EventStamp, LoadClock};
 
 /// Upper bound on event indexes, above what any benchmark publishes.
 const MAX_EVENTS: u64 = 1 << 28;
@@ -99,7 +99,8 @@ pub async fn read_all_events(
     let closed_error = |_| BenchError::other("the row ended before its reader");
     let clock = clock.wait_for(Option::is_some).await.map_err(closed_error)?.unwrap_or_else(LoadClock::start);
     let mut received = ReceivedSet::default();
-    let mut stats = ReadStats { lag: Latencies::new(), first_arrival: Duration::MAX, last_arrival: Duration::ZERO };
+    let mut stats =
+        ReadStats { lag: Latencies::new(), first_arrival: Duration::MAX, last_arrival: Duration::ZERO };
     loop {
         let expected_events = *total.borrow_and_update();
         if let Some(expected_events) = expected_events

@@ -37,7 +37,11 @@ impl QueueRound {
     pub fn new(events: u64) -> Self {
         let started = Instant::now();
         let is_delivered = (0..events).map(|_| AtomicBool::new(false)).collect();
-        Self { started, is_delivered, ack_progress: Mutex::new(AckProgress { acked_events: 0, last_ack_at: started }) }
+        Self {
+            started,
+            is_delivered,
+            ack_progress: Mutex::new(AckProgress { acked_events: 0, last_ack_at: started }),
+        }
     }
 
     /// Records that a worker received an event.

@@ -1,13 +1,14 @@
 //! Defines every benchmark row and its targets.
 
-use crate::plan::Bound::{MaxAboveBaseline, AtLeast, AtMost};
+use crate::plan::Bound::{AtLeast, AtMost, MaxAboveBaseline};
 use crate::plan::Metric::{
-    LagAboveNetworkDelay, AckP50, AckP99, ByteRate, CpuPerEvent, LagP50, LagP99, PeakMemory, EventRate, RatePerCpu, DiskBytesRead, Seconds,
+    AckP50, AckP99, ByteRate, CpuPerEvent, DiskBytesRead, EventRate, LagAboveNetworkDelay, LagP50, LagP99,
+    PeakMemory, RatePerCpu, Seconds,
 };
 use crate::plan::System::{JetStream, Kafka};
 use crate::plan::{
-    BatchMode, Bound, Case, Flush, Metric, Preload, PublishLoad, Benchmark, Security, Sync, System, Target,
-    Topology, Tuning, VALUE_BYTES, MAX_IN_FLIGHT_EVENTS, WanLink, Workload,
+    BatchMode, Benchmark, Bound, Case, Flush, MAX_IN_FLIGHT_EVENTS, Metric, Preload, PublishLoad, Security,
+    Sync, System, Target, Topology, Tuning, VALUE_BYTES, WanLink, Workload,
 };
 use crate::text::format_count;
 
@@ -52,7 +53,10 @@ fn add_secure_case(row: &mut Benchmark) {
     let is_paced = matches!(workload, Workload::Publish(load) if load.target_rate.is_some());
     row.targets.extend(match is_paced {
         // The rate is fixed, so compare latency.
-        true => vec![overhead_target(AckP50, MaxAboveBaseline(0.2)), overhead_target(LagP50, MaxAboveBaseline(0.2))],
+        true => vec![
+            overhead_target(AckP50, MaxAboveBaseline(0.2)),
+            overhead_target(LagP50, MaxAboveBaseline(0.2)),
+        ],
         // At full speed, latency is queueing time that follows from the rate, so compare the rate.
         false => vec![overhead_target(EventRate, AtLeast(0.9))],
     });
@@ -82,7 +86,8 @@ fn mirror_benchmarks() -> Vec<Benchmark> {
     let mut batched_cases = cases_for(&[MERIDIAN], Topology::TwoRegions, batched);
     // JetStream clients send messages individually by default, so batched ingest is a separate case.
     batched_cases.extend(cases_for(&[JETSTREAM_LAZY], Topology::TwoRegions, single));
-    let batched_ingest = Workload::Publish(PublishLoad::max_rate(BatchMode::Batched, Some(MAX_IN_FLIGHT_EVENTS)));
+    let batched_ingest =
+        Workload::Publish(PublishLoad::max_rate(BatchMode::Batched, Some(MAX_IN_FLIGHT_EVENTS)));
     batched_cases.push(case("jetstream-lazy-batched", JETSTREAM_LAZY, Topology::TwoRegions, batched_ingest));
     batched_cases.extend(cases_for(&[KAFKA_THROUGHPUT], Topology::TwoRegions, batched));
     let systems = [MERIDIAN, KAFKA_THROUGHPUT, KAFKA_LATENCY, KAFKA_THROUGHPUT_FLUSH, KAFKA_LATENCY_FLUSH];
@@ -306,8 +311,18 @@ fn event_size_benchmarks() -> Vec<Benchmark> {
         in_short_run: false,
     };
     vec![
-        row("size-100", "Publish events of 100 bytes, one a message, with a live mirror", 100, MAX_IN_FLIGHT_EVENTS),
-        row("size-10k", "Publish events of 10 KiB, one a message, with a live mirror", 10 << 10, MAX_IN_FLIGHT_EVENTS),
+        row(
+            "size-100",
+            "Publish events of 100 bytes, one a message, with a live mirror",
+            100,
+            MAX_IN_FLIGHT_EVENTS,
+        ),
+        row(
+            "size-10k",
+            "Publish events of 10 KiB, one a message, with a live mirror",
+            10 << 10,
+            MAX_IN_FLIGHT_EVENTS,
+        ),
         row("size-64k", "Publish events of 64 KiB, one a message, with a live mirror", 64 << 10, 256),
         // Leave room for the key and headers within 1 MiB, the maximum event size and JetStream's default limit.
         row(
@@ -334,7 +349,12 @@ fn wan_benchmarks() -> Vec<Benchmark> {
             name: "wan-80-lag",
             title: "5,000 events a second, one a message, read over 80 ms of round trip",
             cases: paced(link(80, 0)),
-            targets: vec![Target { metric: LagAboveNetworkDelay, subject_case: "meridian", baseline_case: None, bound: AtMost(1.5) }],
+            targets: vec![Target {
+                metric: LagAboveNetworkDelay,
+                subject_case: "meridian",
+                baseline_case: None,
+                bound: AtMost(1.5),
+            }],
             in_short_run: false,
         },
         Benchmark {
@@ -372,7 +392,8 @@ fn wan_lag_benchmark() -> Benchmark {
             let loss_label = if loss_ppm > 0 { ", 0.1 % lost" } else { "" };
             let link = Topology::Wan(WanLink { round_trip_ms, loss_ppm });
             for system in [MERIDIAN, JETSTREAM_LAZY] {
-                let name = format!("{}, {round_trip_ms} ms{loss_label}, {}/s", system.name(), format_count(rate));
+                let name =
+                    format!("{}, {round_trip_ms} ms{loss_label}, {}/s", system.name(), format_count(rate));
                 cases.push(case(&name, system, link, Workload::Publish(PublishLoad::paced(rate))));
             }
         }
@@ -387,10 +408,12 @@ fn wan_lag_benchmark() -> Benchmark {
 }
 
 fn growth_benchmarks() -> Vec<Benchmark> {
-    let paced =
-        |reader_count, preload| Workload::Publish(PublishLoad { reader_count, preload, ..PublishLoad::paced(5_000) });
-    let single_node =
-        |name, reader_count, preload| case(name, MERIDIAN, Topology::SingleNode, paced(reader_count, preload));
+    let paced = |reader_count, preload| {
+        Workload::Publish(PublishLoad { reader_count, preload, ..PublishLoad::paced(5_000) })
+    };
+    let single_node = |name, reader_count, preload| {
+        case(name, MERIDIAN, Topology::SingleNode, paced(reader_count, preload))
+    };
     vec![
         Benchmark {
             name: "growth-streams",
@@ -473,7 +496,10 @@ mod tests {
             let (plain, secure) = (case(MERIDIAN), case(MERIDIAN_SECURE));
             assert_eq!((plain.topology, plain.workload), (secure.topology, secure.workload), "{name}");
             let pair = (MERIDIAN_SECURE.name(), Some(MERIDIAN.name()));
-            assert!(row.targets.iter().any(|target| (target.subject_case, target.baseline_case) == pair), "{name}");
+            assert!(
+                row.targets.iter().any(|target| (target.subject_case, target.baseline_case) == pair),
+                "{name}"
+            );
         }
     }
 }

@@ -10,8 +10,8 @@ use crate::error::{BenchError, io};
 use crate::limits::MachineLimits;
 use crate::machine::MachineInfo;
 use crate::measure::BenchRunner;
-use crate::plan::{Case, Benchmark, System, Timings};
-use crate::record::{Outcome, CaseRecord, RecordFile};
+use crate::plan::{Benchmark, Case, System, Timings};
+use crate::record::{CaseRecord, Outcome, RecordFile};
 use crate::results::{self, Report};
 use crate::text;
 use crate::tools::Binaries;
@@ -178,8 +178,11 @@ fn progress_line(result: &Result<Outcome, String>) -> String {
         Ok(outcome) => outcome,
         Err(error) => return format!("FAILED: {error}"),
     };
-    let mut line =
-        format!("{} events/s, {} MiB/s", text::format_count(outcome.rate.round() as u64), text::format_mib(outcome.bytes));
+    let mut line = format!(
+        "{} events/s, {} MiB/s",
+        text::format_count(outcome.rate.round() as u64),
+        text::format_mib(outcome.bytes)
+    );
     for (name, latencies) in [("ack", &outcome.ack), ("lag", &outcome.lag)] {
         if let Some(latencies) = latencies {
             line += &format!(", {name} ms {}", text::format_quantiles(latencies));

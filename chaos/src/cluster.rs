@@ -40,7 +40,11 @@ pub struct ClusterSetup<'a> {
 
 impl Default for ClusterSetup<'_> {
     fn default() -> Self {
-        Self { regions: &["us", "eu", "ap"], wan_rtts: "us-eu=10ms,us-ap=10ms,eu-ap=10ms", edit_settings: None }
+        Self {
+            regions: &["us", "eu", "ap"],
+            wan_rtts: "us-eu=10ms,us-ap=10ms,eu-ap=10ms",
+            edit_settings: None,
+        }
     }
 }
 
@@ -153,7 +157,11 @@ impl TestCluster {
         Self::start_dev_process(dir, &[], Vec::new())
     }
 
-    fn start_dev_process(dir: TempDir, options: &[&str], default_environment: Vec<(&'static str, PathBuf)>) -> Self {
+    fn start_dev_process(
+        dir: TempDir,
+        options: &[&str],
+        default_environment: Vec<(&'static str, PathBuf)>,
+    ) -> Self {
         let lock = CLUSTER_LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let binary = meridian();
         let log = File::create(dir.path().join("dev.log")).expect("dev.log can be created");
@@ -615,7 +623,9 @@ fn reassign_all_ports(cluster_dir: &Path) {
     for name in names {
         let file = cluster_dir.join(name).join("node.toml");
         let text = std::fs::read_to_string(&file).expect("node.toml is readable");
-        let text = port_replacements.iter().fold(text, |text, (old_port, new_port)| text.replace(old_port, new_port));
+        let text = port_replacements
+            .iter()
+            .fold(text, |text, (old_port, new_port)| text.replace(old_port, new_port));
         std::fs::write(&file, text.replace(":@", ":")).expect("node.toml is writable");
     }
 }

@@ -119,7 +119,10 @@ impl RunningCommand {
                 wait_result => {
                     let _ = self.child.kill();
                     let stderr = self.stderr.take().map(join_text).unwrap_or_default();
-                    panic!("{} did not exit within {timeout:?} ({wait_result:?}):\n{stderr}", self.command_line);
+                    panic!(
+                        "{} did not exit within {timeout:?} ({wait_result:?}):\n{stderr}",
+                        self.command_line
+                    );
                 }
             }
         };

@@ -108,7 +108,8 @@ impl LoadGenerator {
     /// No such event is acknowledged in time.
     pub fn wait_for_ack(&mut self, runtime: &Runtime) -> Duration {
         let started = Instant::now();
-        let next_ack = self.last_acked_sent_at.wait_for(|sent_at| sent_at.is_some_and(|sent_at| sent_at > started));
+        let next_ack =
+            self.last_acked_sent_at.wait_for(|sent_at| sent_at.is_some_and(|sent_at| sent_at > started));
         runtime.block_on(async {
             let next_ack = tokio::time::timeout(PROGRESS_TIMEOUT, next_ack)
                 .await
@@ -183,5 +184,8 @@ pub fn assert_stored_exactly(cluster: &TestCluster, region: &str, stream: &str, 
     );
     let lanes_match = stored_lanes.len() == lanes.len()
         && stored_lanes.iter().all(|(partition, lane)| lanes[partition].iter().eq(lane.iter()));
-    assert!(lanes_match, "{region} gives other events than were acknowledged: {stored_counts}, {acked_counts}");
+    assert!(
+        lanes_match,
+        "{region} gives other events than were acknowledged: {stored_counts}, {acked_counts}"
+    );
 }

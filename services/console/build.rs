@@ -19,7 +19,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
     let (web, dist) = (root.join("web"), root.join("web/dist"));
     // Cargo reruns the script on every build if a watched path is missing, so watch the nearest directory that exists.
-    let watched_dir = [&dist, &web, &root].into_iter().find(|assets_dir| assets_dir.is_dir()).unwrap_or(&root);
+    let watched_dir =
+        [&dist, &web, &root].into_iter().find(|assets_dir| assets_dir.is_dir()).unwrap_or(&root);
     println!("cargo:rerun-if-changed={}", watched_dir.display());
 
     let assets_dir = if dist.join("index.html").is_file() { dist } else { root.join("without") };

@@ -15,8 +15,10 @@ const REPETITIONS: usize = 5;
 const RATE_LIMIT_PER_SEC: u64 = 1 << 40;
 
 pub fn measure(scale: WorkloadScale) -> Vec<Figure> {
-    let (started, refill_clock) =
-        (Instant::now(), RefillClock::new(RateShare::compute(RATE_LIMIT_PER_SEC, 0.0, &[], 1), Duration::ZERO));
+    let (started, refill_clock) = (
+        Instant::now(),
+        RefillClock::new(RateShare::compute(RATE_LIMIT_PER_SEC, 0.0, &[], 1), Duration::ZERO),
+    );
     let decide = |counter: &RateCounter, refill_clock: &RefillClock, now| {
         if black_box(refill_clock.throttle(counter.mark(), now)).is_none() {
             counter.consume(refill_clock, now, 1024);

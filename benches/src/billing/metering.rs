@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Figure, WorkloadScale, median, run_order, start_cluster, turn_timings};
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
-use crate::plan::{BatchMode, Bound, PublishLoad, Topology, MAX_IN_FLIGHT_EVENTS};
+use crate::plan::{BatchMode, Bound, MAX_IN_FLIGHT_EVENTS, PublishLoad, Topology};
 use crate::text::format_count;
 use crate::usage::CpuSnapshot;
 
@@ -28,8 +28,10 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let mut metered_cluster = start_cluster(bench, Topology::SingleNode, "metered").await?;
     metered_cluster.meridian()?.regions()[0].client.admin().start_metering(USAGE_WINDOW).await?;
     let clusters = [metered_cluster, start_cluster(bench, Topology::SingleNode, "plain").await?];
-    let load =
-        PublishLoad { value_bytes: VALUE_BYTES, ..PublishLoad::max_rate(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS)) };
+    let load = PublishLoad {
+        value_bytes: VALUE_BYTES,
+        ..PublishLoad::max_rate(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS))
+    };
     let timings = turn_timings(bench, scale, 0.3, 2.5);
     for cluster in &clusters {
         cluster.create_stream(STREAM).await?;
@@ -42,9 +44,12 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
             let nodes = clusters[variant].nodes();
             let cpu_before = CpuSnapshot::take(&nodes)?;
             let publish_stats = bench.send_load(&clusters[variant], STREAM, load, timings).await?;
-            let cpu_micros_per_event = cpu_before.usage(&nodes)?.server_cpu_secs() * 1e6 / publish_stats.total_acked.max(1) as f64;
-            pair[variant] =
-                TurnResult { events_per_sec: publish_stats.measured_acks as f64 / timings.measured_period.as_secs_f64(), cpu_micros_per_event };
+            let cpu_micros_per_event =
+                cpu_before.usage(&nodes)?.server_cpu_secs() * 1e6 / publish_stats.total_acked.max(1) as f64;
+            pair[variant] = TurnResult {
+                events_per_sec: publish_stats.measured_acks as f64 / timings.measured_period.as_secs_f64(),
+                cpu_micros_per_event,
+            };
         }
         result_pairs.push(pair);
     }

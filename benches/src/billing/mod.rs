@@ -41,14 +41,23 @@ pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Res
 }
 
 /// Starts a single-region cluster in its own directory.
-async fn start_cluster(bench: &BenchRunner<'_>, topology: Topology, name: &str) -> Result<Cluster, BenchError> {
+async fn start_cluster(
+    bench: &BenchRunner<'_>,
+    topology: Topology,
+    name: &str,
+) -> Result<Cluster, BenchError> {
     let (system, dir) = (System::Meridian(Security::Off), bench.dir.with_extension(name));
     Cluster::start(system, topology, &site::loopback(topology), bench.tools, dir).await
 }
 
 /// Returns the timings of one turn (repetition) of a benchmark. `scale` shortens the measured period but not the
 /// warm-up.
-fn turn_timings(bench: &BenchRunner<'_>, scale: WorkloadScale, warm_up_secs: f64, measured_secs: f64) -> Timings {
+fn turn_timings(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+    warm_up_secs: f64,
+    measured_secs: f64,
+) -> Timings {
     Timings {
         warm_up: std::time::Duration::from_secs_f64(warm_up_secs),
         measured_period: scale.duration(measured_secs),

@@ -37,10 +37,13 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let mut cluster = start_cluster(bench, Topology::SingleNode, "shared").await?;
     cluster.create_stream(PACED_STREAM).await?;
     create_noisy_tenant(&cluster.meridian()?.regions()[0]).await?;
-    let (load, timings) =
-        (PublishLoad { reader_count: 0, ..PublishLoad::paced(EVENTS_PER_SEC) }, turn_timings(bench, scale, 1.0, 3.5));
+    let (load, timings) = (
+        PublishLoad { reader_count: 0, ..PublishLoad::paced(EVENTS_PER_SEC) },
+        turn_timings(bench, scale, 1.0, 3.5),
+    );
     bench.send_load(&cluster, PACED_STREAM, load, timings).await?;
-    let (mut p99_pairs, stored_bytes, mut noise_duration) = (Vec::new(), Arc::new(AtomicU64::new(0)), Duration::ZERO);
+    let (mut p99_pairs, stored_bytes, mut noise_duration) =
+        (Vec::new(), Arc::new(AtomicU64::new(0)), Duration::ZERO);
     for turn in 0..scale.count(REPETITIONS) {
         let mut pair = [0.0; 2];
         for variant in run_order(turn) {
@@ -52,7 +55,8 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
                 result??;
             }
             noisy_clients.shutdown().await;
-            noise_duration += if variant == 0 { timings.warm_up + timings.measured_period } else { Duration::ZERO };
+            noise_duration +=
+                if variant == 0 { timings.warm_up + timings.measured_period } else { Duration::ZERO };
             pair[variant] = p99(&publish_stats.ack_latency)?;
         }
         p99_pairs.push(pair);
@@ -90,7 +94,8 @@ async fn create_noisy_tenant(region: &Region) -> Result<(), BenchError> {
     let options = ClientOptions { tenant, ..ClientOptions::default() };
     let settings = StreamSettings { partitions: 1, ..StreamSettings::default() };
     region.client.with_options(options)?.admin().create_stream(NOISY_TENANT, settings).await?;
-    let (ingress_bytes_per_second, egress_bytes_per_second) = (Some(QUOTA_BYTES_PER_SEC), Some(QUOTA_BYTES_PER_SEC));
+    let (ingress_bytes_per_second, egress_bytes_per_second) =
+        (Some(QUOTA_BYTES_PER_SEC), Some(QUOTA_BYTES_PER_SEC));
     let quota = Quota { ingress_bytes_per_second, egress_bytes_per_second, ..Quota::default() };
     admin.put_quota(Quota { tenant: NOISY_TENANT.to_owned(), ..quota }).await?;
     Ok(())
@@ -119,7 +124,8 @@ async fn spawn_noisy_clients(
         ..Default::default()
     };
     let events = vec![v1::Event { value, ..v1::Event::default() }];
-    let unary_request = v1::PublishRequest { stream: noisy_stream(), events, ..v1::PublishRequest::default() };
+    let unary_request =
+        v1::PublishRequest { stream: noisy_stream(), events, ..v1::PublishRequest::default() };
     let mut noisy_clients = JoinSet::new();
     for _ in 0..NOISY_PUBLISHERS / 2 {
         let (mut client, batch, acked_bytes) = (connect(region).await?, batch.clone(), stored_bytes.clone());
@@ -139,7 +145,8 @@ async fn spawn_noisy_clients(
                 }
             }
         });
-        let (mut client, unary_request, acked_bytes) = (connect(region).await?, unary_request.clone(), stored_bytes.clone());
+        let (mut client, unary_request, acked_bytes) =
+            (connect(region).await?, unary_request.clone(), stored_bytes.clone());
         noisy_clients.spawn(async move {
             let mut ticker = quota_interval();
             loop {

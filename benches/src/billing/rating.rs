@@ -117,7 +117,8 @@ impl LedgerBuilder {
         for chunk in facts.chunks(ROWS_PER_FRAME) {
             self.apply_frame(Frame::Facts(v1::BillingFacts { facts: chunk.to_vec() }))?;
         }
-        let stream_life = |stream| v1::StreamLife { tenant: tenant_of(stream), stream, at_ms, deleted: false };
+        let stream_life =
+            |stream| v1::StreamLife { tenant: tenant_of(stream), stream, at_ms, deleted: false };
         let mut after_fact = 0;
         for chunk in Vec::from_iter(1..=streams).chunks(ROWS_PER_FRAME) {
             let through_fact = non_stream_fact_count + chunk[chunk.len() - 1];
@@ -210,7 +211,9 @@ pub fn measure(scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let rating_secs = started.elapsed().as_secs_f64();
     let published_bytes = days * (1..=streams).map(daily_bytes).sum::<u64>();
     if billed_ingress_bytes != published_bytes {
-        return Err(to_error(format!("{published_bytes} bytes were published, and {billed_ingress_bytes} are billed")));
+        return Err(to_error(format!(
+            "{published_bytes} bytes were published, and {billed_ingress_bytes} are billed"
+        )));
     }
 
     let (fold_secs, decode_secs) = (builder.fold_time.as_secs_f64(), builder.decode_time.as_secs_f64());

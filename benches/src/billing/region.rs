@@ -5,7 +5,7 @@ use meridian_sdk::v1::Quota;
 use super::{Figure, WorkloadScale, start_cluster, turn_timings};
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
-use crate::plan::{BatchMode, Bound, PublishLoad, Topology, MAX_IN_FLIGHT_EVENTS};
+use crate::plan::{BatchMode, Bound, MAX_IN_FLIGHT_EVENTS, PublishLoad, Topology};
 use crate::text::format_count;
 
 const STREAM: &str = "orders";
@@ -21,16 +21,31 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let measured_secs = timings.measured_period.as_secs_f64();
 
     // The load reaches all three nodes, because the client sends each batch to its partition's leader.
-    admin.put_quota(Quota { ingress_bytes_per_second: Some(QUOTA_BYTES_PER_SEC), ..unlimited_quota.clone() }).await?;
+    admin
+        .put_quota(Quota { ingress_bytes_per_second: Some(QUOTA_BYTES_PER_SEC), ..unlimited_quota.clone() })
+        .await?;
     let batched_stats = bench
-        .send_load(&cluster, STREAM, PublishLoad::max_rate(BatchMode::Batched, Some(4 * MAX_IN_FLIGHT_EVENTS)), timings)
+        .send_load(
+            &cluster,
+            STREAM,
+            PublishLoad::max_rate(BatchMode::Batched, Some(4 * MAX_IN_FLIGHT_EVENTS)),
+            timings,
+        )
         .await?;
     let stored_bytes = cluster.meridian()?.metric_sum("meridian_published_bytes_total").await?;
-    let bytes_per_sec = batched_stats.measured_acks as f64 * stored_bytes / batched_stats.total_acked.max(1) as f64 / measured_secs;
+    let bytes_per_sec = batched_stats.measured_acks as f64 * stored_bytes
+        / batched_stats.total_acked.max(1) as f64
+        / measured_secs;
 
     admin.put_quota(Quota { requests_per_second: Some(QUOTA_REQUESTS_PER_SEC), ..unlimited_quota }).await?;
-    let unbatched_stats =
-        bench.send_load(&cluster, STREAM, PublishLoad::max_rate(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS)), timings).await?;
+    let unbatched_stats = bench
+        .send_load(
+            &cluster,
+            STREAM,
+            PublishLoad::max_rate(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS)),
+            timings,
+        )
+        .await?;
     cluster.shutdown().await?;
     Ok(vec![
         compare_to_limit("bytes a second that three nodes take together", bytes_per_sec, QUOTA_BYTES_PER_SEC),

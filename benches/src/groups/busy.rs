@@ -38,8 +38,10 @@ pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError>
     let (finished_jobs, started) = (Arc::new(AtomicUsize::new(0)), Instant::now());
     let (mut workers, mut stoppers) = (JoinSet::new(), Vec::new());
     for _ in 0..WORKER_COUNT {
-        let (worker, finished_jobs) =
-            (client.queue_worker(STREAM, QUEUE, WorkerOptions::default().concurrency(1)), finished_jobs.clone());
+        let (worker, finished_jobs) = (
+            client.queue_worker(STREAM, QUEUE, WorkerOptions::default().concurrency(1)),
+            finished_jobs.clone(),
+        );
         stoppers.push(worker.stopper());
         let job_handler = move |_| {
             let finished_jobs = finished_jobs.clone();
@@ -51,14 +53,18 @@ pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError>
         };
         workers.spawn(async move { worker.run(job_handler).await });
     }
-    let elapsed = wait_until("all jobs are done", started, || finished_jobs.load(Ordering::Relaxed) == JOB_COUNT).await?;
+    let elapsed =
+        wait_until("all jobs are done", started, || finished_jobs.load(Ordering::Relaxed) == JOB_COUNT)
+            .await?;
     stoppers.iter().for_each(|stopper| stopper.stop());
     while let Some(result) = workers.join_next().await {
         result??;
     }
     cluster.shutdown().await?;
     Ok(vec![duration_figure(
-        format!("{JOB_COUNT} jobs of {JOB_DURATION:?} on 3 partitions, by {WORKER_COUNT} workers; 1 s is the least"),
+        format!(
+            "{JOB_COUNT} jobs of {JOB_DURATION:?} on 3 partitions, by {WORKER_COUNT} workers; 1 s is the least"
+        ),
         elapsed,
         1.1,
     )])

@@ -45,8 +45,10 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         clients.push(connect_groups(region).await?);
     }
     let groups = scale.count(GROUP_COUNT);
-    let join_futures = futures::stream::iter((0..groups).zip(clients.iter().cycle()))
-        .map(|(group_index, client)| Member::join(client.clone(), format!("group-{group_index}"), lanes.clone()));
+    let join_futures =
+        futures::stream::iter((0..groups).zip(clients.iter().cycle())).map(|(group_index, client)| {
+            Member::join(client.clone(), format!("group-{group_index}"), lanes.clone())
+        });
     let members: Vec<Member> = join_futures.buffer_unordered(JOIN_CONCURRENCY).try_collect().await?;
 
     let measure_start = Instant::now() + bench.timings.warm_up;
@@ -62,7 +64,11 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     cluster.shutdown().await?;
     let positions_per_sec = committed_positions as f64 / bench.timings.measured_period.as_secs_f64();
     Ok(vec![Figure {
-        label: format!("positions committed a second by {} groups, {} at a time", format_count(groups), lanes.len()),
+        label: format!(
+            "positions committed a second by {} groups, {} at a time",
+            format_count(groups),
+            lanes.len()
+        ),
         measured_text: format_count(positions_per_sec.round() as u64),
         baseline_text: "–".to_owned(),
         checked_value: positions_per_sec,
@@ -94,13 +100,21 @@ impl Member {
 
     /// Commits all partitions in a loop. Returns the number of positions committed between `measure_start` and
     /// `measure_end`.
-    async fn commit_repeatedly(mut self, measure_start: Instant, measure_end: Instant) -> Result<u64, BenchError> {
+    async fn commit_repeatedly(
+        mut self,
+        measure_start: Instant,
+        measure_end: Instant,
+    ) -> Result<u64, BenchError> {
         let stream = self.lanes.first().map(|lane| lane.lane.stream).unwrap_or_default();
         let mut committed_positions = 0;
         for iteration in 0.. {
             let mut cursor = Cursor::start(stream);
             for extent in &self.lanes {
-                cursor.set(extent.lane.origin, extent.lane.partition, Offset(1 + iteration % extent.end.0.max(1)));
+                cursor.set(
+                    extent.lane.origin,
+                    extent.lane.partition,
+                    Offset(1 + iteration % extent.end.0.max(1)),
+                );
             }
             let request = CommitRequest {
                 stream: Some(self.stream.clone()),

@@ -22,7 +22,8 @@ pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError>
     let mut cluster = start_cluster(bench, Topology::TwoRegions).await?;
     cluster.create_stream(STREAM).await?;
     let meridian = cluster.meridian()?;
-    let [active_endpoint, standby_endpoint] = [0, 1].map(|region| meridian.regions()[region].endpoint.clone());
+    let [active_endpoint, standby_endpoint] =
+        [0, 1].map(|region| meridian.regions()[region].endpoint.clone());
     let admin = meridian.regions()[1].client.admin();
     let options = || GroupOptions::default().scope(GroupScope::Global);
     let (mut active_members, mut standby_members) = (Members::default(), Members::default());

@@ -64,7 +64,10 @@ impl JetStream {
             let server = Server::start(binary, options, site, servers.first(), &dir).await?;
             servers.push(server);
         }
-        for (source_server, target_server) in servers.iter().flat_map(|source_server| servers.iter().map(move |target_server| (source_server, target_server))) {
+        for (source_server, target_server) in servers
+            .iter()
+            .flat_map(|source_server| servers.iter().map(move |target_server| (source_server, target_server)))
+        {
             source_server.api.wait_until_reachable(target_server.region()).await?;
         }
         Ok(Self { dir, servers, retention_bytes: None })
@@ -156,8 +159,9 @@ impl JetStream {
         if origin_first_seq <= last_seq + 1 {
             return Ok(last_seq);
         }
-        let message =
-            format!("the mirror of {stream} has {last_seq} messages, and its origin none before {origin_first_seq}");
+        let message = format!(
+            "the mirror of {stream} has {last_seq} messages, and its origin none before {origin_first_seq}"
+        );
         Err(BenchError::other(message))
     }
 

@@ -72,7 +72,17 @@ impl Publisher {
         let receiver = AckReceiver { tracker: Arc::clone(&tracker), due_times, acked_count: 0 };
         let ack_task = tokio::spawn(receive_acks(receiver, replies, total_rx));
         let subject = Subject::from(stream);
-        Ok(Self { client, subject, reply_prefix, mode, sent_count: 0, tracker, due_times: due_times_tx, total_tx, ack_task })
+        Ok(Self {
+            client,
+            subject,
+            reply_prefix,
+            mode,
+            sent_count: 0,
+            tracker,
+            due_times: due_times_tx,
+            total_tx,
+            ack_task,
+        })
     }
 
     /// Sends a message, waiting while the client's write queue is full.
@@ -84,7 +94,8 @@ impl Publisher {
         let reply = match self.mode {
             Mode::Single => ack::reply_subject(&self.reply_prefix, due),
             Mode::Batched => {
-                let operation = if self.sent_count == 1 { BatchOperation::Start } else { BatchOperation::Append };
+                let operation =
+                    if self.sent_count == 1 { BatchOperation::Start } else { BatchOperation::Append };
                 // Record the due time first, because the ack may arrive immediately.
                 let _ = self.due_times.send(due);
                 ack::batch_reply_subject(&self.reply_prefix, MESSAGES_PER_ACK, self.sent_count, operation)
@@ -102,7 +113,12 @@ impl Publisher {
             return Ok(());
         }
         if self.mode == Mode::Batched && self.sent_count > 0 {
-            let reply = ack::batch_reply_subject(&self.reply_prefix, MESSAGES_PER_ACK, self.sent_count + 1, BatchOperation::End);
+            let reply = ack::batch_reply_subject(
+                &self.reply_prefix,
+                MESSAGES_PER_ACK,
+                self.sent_count + 1,
+                BatchOperation::End,
+            );
             self.client.publish_with_reply(self.subject, reply, Bytes::new()).await.map_err(to_error)?;
         }
         // Ignore a send error, because the ack task has already exited if a message failed.
@@ -122,7 +138,11 @@ struct AckReceiver {
 }
 
 /// Receives acks until all messages are acknowledged or one has failed.
-async fn receive_acks(mut receiver: AckReceiver, mut replies: Subscriber, mut total_rx: oneshot::Receiver<u64>) {
+async fn receive_acks(
+    mut receiver: AckReceiver,
+    mut replies: Subscriber,
+    mut total_rx: oneshot::Receiver<u64>,
+) {
     let mut expected_acks = None;
     while expected_acks != Some(receiver.acked_count) && !receiver.tracker.has_failed() {
         tokio::select! {

@@ -77,7 +77,8 @@ impl Reader {
     /// Replies to a flow control message or stalled heartbeat, so that the server continues to deliver.
     async fn reply_to_flow_control(&self, message: Message) -> Result<(), BenchError> {
         let stalled_header = message.headers.as_ref().and_then(|headers| headers.get(STALLED_HEADER));
-        let flow_reply_subject = message.reply.or_else(|| stalled_header.map(|subject| subject.as_str().into()));
+        let flow_reply_subject =
+            message.reply.or_else(|| stalled_header.map(|subject| subject.as_str().into()));
         match flow_reply_subject {
             Some(subject) => self.client.publish(subject, Bytes::new()).await.map_err(to_error),
             None => Ok(()),

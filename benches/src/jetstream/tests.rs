@@ -125,7 +125,8 @@ async fn single_region_works_and_rejects_unknown_stream() {
     assert!(jetstream.create_mirror("nosuch").await.is_err());
     // Publishing to a subject without a stream must fail instead of hanging.
     let tracker = Arc::new(AckTracker::new(Timings::QUICK, Some(1)));
-    let mut publisher = jetstream.connect_publisher("nosuch", Mode::Single, Arc::clone(&tracker)).await.unwrap();
+    let mut publisher =
+        jetstream.connect_publisher("nosuch", Mode::Single, Arc::clone(&tracker)).await.unwrap();
     publisher.send(Bytes::from_static(b"x"), Duration::ZERO).await.unwrap();
     publisher.finish().await.unwrap();
     assert!(tracker.has_failed());

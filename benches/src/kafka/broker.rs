@@ -78,7 +78,8 @@ impl Broker {
             let consumer: BaseConsumer = config.create()?;
             let mut events = 0;
             for partition in 0..PARTITIONS {
-                let (low_watermark, high_watermark) = consumer.fetch_watermarks(&topic, partition as i32, JVM_TIMEOUT)?;
+                let (low_watermark, high_watermark) =
+                    consumer.fetch_watermarks(&topic, partition as i32, JVM_TIMEOUT)?;
                 events += high_watermark.abs_diff(low_watermark);
             }
             Ok(events)

@@ -23,7 +23,8 @@ impl Cluster {
         let address = SocketAddr::new(site.address, site.free_port()?);
         let controller_address = SocketAddr::new(site.address, site.free_port()?);
         let properties_path = dir.join(format!("{}.properties", site.region));
-        let properties = settings::broker_properties(flush, address, controller_address, &dir.join(site.region));
+        let properties =
+            settings::broker_properties(flush, address, controller_address, &dir.join(site.region));
         std::fs::write(&properties_path, properties).map_err(io("write a broker's settings"))?;
 
         let log = dir.join(format!("{}-format.log", site.region));
@@ -31,16 +32,25 @@ impl Cluster {
         // A cluster ID is 16 bytes in base64.
         let cluster_id = format!("MeridianBenchmark{}AAA", site.region);
         format_command.args(jvm_args(&TOOL_HEAP, dir, jars, "kafka.tools.StorageTool"));
-        format_command.args(["format", "--standalone", "--cluster-id", &cluster_id, "--config"]).arg(&properties_path);
-        let status = format_command.status().await.map_err(io("start java; is a Java 17 or later installed?"))?;
+        format_command
+            .args(["format", "--standalone", "--cluster-id", &cluster_id, "--config"])
+            .arg(&properties_path);
+        let status =
+            format_command.status().await.map_err(io("start java; is a Java 17 or later installed?"))?;
         if !status.success() {
             let log = std::fs::read_to_string(&log).unwrap_or_default();
             return Err(BenchError::other(format!("Kafka's storage was not formatted:\n{log}")));
         }
 
-        let mut server = JvmProcess::start(site.region, site, dir, jars, &BROKER_HEAP, "kafka.Kafka", &properties_path)?;
-        wait_until_listening((site.address, address.port()), &mut server.child, &server.log_path, JVM_TIMEOUT)
-            .await?;
+        let mut server =
+            JvmProcess::start(site.region, site, dir, jars, &BROKER_HEAP, "kafka.Kafka", &properties_path)?;
+        wait_until_listening(
+            (site.address, address.port()),
+            &mut server.child,
+            &server.log_path,
+            JVM_TIMEOUT,
+        )
+        .await?;
         Ok(Self { server, broker: Broker::new(address)? })
     }
 }

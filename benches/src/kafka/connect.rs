@@ -77,7 +77,8 @@ impl ConnectWorker {
     async fn wait_for_state(&self, topic: &str, state: &str) -> Result<(), BenchError> {
         let started = Instant::now();
         loop {
-            let (status_code, status) = self.request("GET", &format!("/connectors/{topic}/status"), None).await?;
+            let (status_code, status) =
+                self.request("GET", &format!("/connectors/{topic}/status"), None).await?;
             if status_code == 200 && all_in_state(&status, state) {
                 return Ok(());
             }

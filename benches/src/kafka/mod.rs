@@ -73,7 +73,9 @@ impl Kafka {
         let start_futures = sites.iter().map(|site| Cluster::start(site, options.flush, jars, &dir));
         let clusters = futures::future::try_join_all(start_futures).await?;
         let mirror_maker = match (sites, &clusters[..]) {
-            ([_, site], [_, target]) => Some(ConnectWorker::start(site, target.broker.address, jars, &dir).await?),
+            ([_, site], [_, target]) => {
+                Some(ConnectWorker::start(site, target.broker.address, jars, &dir).await?)
+            }
             ([_], _) => None,
             _ => return Err(BenchError::other("Kafka is run in one region or in two")),
         };
@@ -87,12 +89,16 @@ impl Kafka {
         self.create_topic(stream).await?;
         self.resume_mirroring(stream).await?;
         let generator = EventGenerator::new(VALUE_BYTES);
-        for (mode, start_index, end_index) in [(Mode::Single, 0, events / 25), (Mode::Batched, events / 25, events)] {
+        for (mode, start_index, end_index) in
+            [(Mode::Single, 0, events / 25), (Mode::Batched, events / 25, events)]
+        {
             let tracker = Arc::new(AckTracker::new(Timings::QUICK, None));
             let mut publisher = self.connect_publisher(stream, mode, Arc::clone(&tracker)).await?;
             for index in start_index..end_index {
                 let due_time = tracker.clock().now();
-                publisher.send(generator.key(index), generator.value(EventStamp { index, due_time }), due_time).await?;
+                publisher
+                    .send(generator.key(index), generator.value(EventStamp { index, due_time }), due_time)
+                    .await?;
             }
             publisher.finish().await?;
         }
@@ -117,9 +123,15 @@ impl Kafka {
         for cluster in &self.clusters {
             cluster.broker.create_topic(stream).await?;
         }
-        let (Some(mirror), [source, target]) = (&self.mirror_maker, &self.clusters[..]) else { return Ok(()) };
-        let config =
-            settings::connector_config(self.options.tuning, source.broker.address, target.broker.address, stream);
+        let (Some(mirror), [source, target]) = (&self.mirror_maker, &self.clusters[..]) else {
+            return Ok(());
+        };
+        let config = settings::connector_config(
+            self.options.tuning,
+            source.broker.address,
+            target.broker.address,
+            stream,
+        );
         mirror.create_paused_connector(stream, &config).await
     }
 

@@ -78,7 +78,8 @@ impl PerfTests {
         let mut tool = JvmProcess { name: tool_class, child, log_path };
         let exit = timeout(JVM_TIMEOUT, tool.child.wait()).await;
         let succeeded = matches!(exit, Ok(Ok(status)) if status.success());
-        let output = std::fs::read_to_string(&tool.log_path).map_err(io("read the output of Kafka's tool"))?;
+        let output =
+            std::fs::read_to_string(&tool.log_path).map_err(io("read the output of Kafka's tool"))?;
         parse_rate(&output, events).filter(|_| succeeded).ok_or_else(|| {
             BenchError::other(format!(
                 "{tool_class} did not handle {events} events at {broker}; output:\n{}",
@@ -92,7 +93,8 @@ impl PerfTests {
 /// two. `None` unless the first summary covers all `events`.
 fn parse_producer_rate(output: &str, events: u64) -> Option<f64> {
     let mut summaries = output.lines().filter(|line| line.ends_with(" ms 99.9th."));
-    let total_summary = summaries.next().filter(|line| line.starts_with(&format!("{events} records sent, ")))?;
+    let total_summary =
+        summaries.next().filter(|line| line.starts_with(&format!("{events} records sent, ")))?;
     let (_, rate_text) = summaries.next_back().unwrap_or(total_summary).split_once(" records sent, ")?;
     rate_text.split_once(" records/sec")?.0.parse().ok()
 }
@@ -100,7 +102,9 @@ fn parse_producer_rate(output: &str, events: u64) -> Option<f64> {
 /// Returns `fetch.nMsg.sec` from the line whose `data.consumed.in.nMsg` equals `events`.
 fn parse_consumer_rate(output: &str, events: u64) -> Option<f64> {
     output.lines().find_map(|line| match line.split(", ").collect::<Vec<_>>()[..] {
-        [_, _, _, _, consumed_count, _, _, _, _, rate] if consumed_count.parse() == Ok(events) => rate.parse().ok(),
+        [_, _, _, _, consumed_count, _, _, _, _, rate] if consumed_count.parse() == Ok(events) => {
+            rate.parse().ok()
+        }
         _ => None,
     })
 }
@@ -111,12 +115,15 @@ mod tests {
 
     #[test]
     fn producer_rate_excludes_warm_up_and_requires_all_events() {
-        let latency_text = "1.00 ms avg latency, 9.00 ms max latency, 1 ms 50th, 2 ms 95th, 3 ms 99th, 9 ms 99.9th.";
+        let latency_text =
+            "1.00 ms avg latency, 9.00 ms max latency, 1 ms 50th, 2 ms 95th, 3 ms 99th, 9 ms 99.9th.";
         let progress =
             "400 records sent, 10.0 records/sec (0.01 MB/sec), 1.0 ms avg latency, 9.0 ms max latency.";
-        let total_summary = format!("{progress}\n400 records sent, 20.500000 records/sec (0.02 MB/sec), {latency_text}\n");
-        let both_summaries =
-            format!("{total_summary}300 steady state records sent, 30.250000 records/sec (0.03 MB/sec), {latency_text}\n");
+        let total_summary =
+            format!("{progress}\n400 records sent, 20.500000 records/sec (0.02 MB/sec), {latency_text}\n");
+        let both_summaries = format!(
+            "{total_summary}300 steady state records sent, 30.250000 records/sec (0.03 MB/sec), {latency_text}\n"
+        );
         assert_eq!(
             (parse_producer_rate(&total_summary, 400), parse_producer_rate(&both_summaries, 400)),
             (Some(20.5), Some(30.25))

@@ -159,7 +159,8 @@ mod tests {
 
     #[test]
     fn broker_config_has_listeners_and_flush_policy() {
-        let text = |flush| broker_properties(flush, addr("10.0.0.1:9092"), addr("10.0.0.1:9093"), Path::new("/d"));
+        let text =
+            |flush| broker_properties(flush, addr("10.0.0.1:9092"), addr("10.0.0.1:9093"), Path::new("/d"));
         let (default_flush, each_message) = (text(Flush::Default), text(Flush::EachMessage));
         for line in [
             "listeners=PLAINTEXT://10.0.0.1:9092,CONTROLLER://10.0.0.1:9093",
@@ -169,9 +170,13 @@ mod tests {
         ] {
             assert!(default_flush.lines().any(|actual| actual == line), "{line}");
         }
-        assert!(!default_flush.contains("log.flush") && each_message.ends_with("log.flush.interval.messages=1\n"));
+        assert!(
+            !default_flush.contains("log.flush") && each_message.ends_with("log.flush.interval.messages=1\n")
+        );
         let is_filled = |text: &str| !text.lines().any(|line| !line.starts_with('#') && line.contains('@'));
-        assert!(is_filled(&default_flush) && is_filled(&connect_properties(addr("[::1]:1"), addr("[::1]:2"))));
+        assert!(
+            is_filled(&default_flush) && is_filled(&connect_properties(addr("[::1]:1"), addr("[::1]:2")))
+        );
     }
 
     #[test]

@@ -68,15 +68,21 @@ impl Comparisons<'_> {
                 Ok(AckLatency { p50_micros: ack.p50, p99_micros: ack.p99, invalid_reason: produced.invalid })
             };
             let results = turns::alternate(&self.servers, LATENCY_TIME_BUDGET, turn).await?;
-            let label =
-                format!("p99 of a produce by librdkafka at {} events a second, {batching}", format_count(rate));
+            let label = format!(
+                "p99 of a produce by librdkafka at {} events a second, {batching}",
+                format_count(rate)
+            );
             figures.push(turns::latency_figure(&label, &results));
             if mode == Mode::Single {
                 let p99 = median(&results[0], |latency| latency.p99_micros as f64);
                 figures.push(Figure {
                     label: format!("the same, beside a write of {} KiB and its sync", disk.bytes >> 10),
                     measured_text: format!("{} ms", format_ms(p99 as u64)),
-                    baseline_text: format!("{} ms (p50 {})", format_ms(disk.took.p99), format_ms(disk.took.p50)),
+                    baseline_text: format!(
+                        "{} ms (p50 {})",
+                        format_ms(disk.took.p99),
+                        format_ms(disk.took.p50)
+                    ),
                     checked_value: p99 / disk.took.p99.max(1) as f64,
                     bound: None,
                 });

@@ -66,7 +66,10 @@ pub async fn measure(server: &TestServer<'_>, scale: WorkloadScale) -> Result<Fi
     drop(sockets);
     server.verify_and_sync(&topic, warm_up_connections + connections).await?;
     Ok(Figure {
-        label: format!("MiB more with {} connections that have produced, beside none", format_count(connections)),
+        label: format!(
+            "MiB more with {} connections that have produced, beside none",
+            format_count(connections)
+        ),
         measured_text: format!("{} MiB", format_mib(rss_after)),
         baseline_text: format!("{} MiB", format_mib(rss_before)),
         checked_value: (rss_after - rss_before) / f64::from(1 << 20),

@@ -46,9 +46,15 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
     // Without security, `[listen]` is the last table of the config, so this line extends it.
     let listen_setting = format!("kafka = \"{address}\"\n");
     let (binary, node_dir) = (figures.bench().tools.meridian(), dir.join("meridian"));
-    let cluster =
-        MeridianCluster::start_with(binary, Security::Off, Topology::SingleNode, &sites, node_dir, &listen_setting)
-            .await?;
+    let cluster = MeridianCluster::start_with(
+        binary,
+        Security::Off,
+        Topology::SingleNode,
+        &sites,
+        node_dir,
+        &listen_setting,
+    )
+    .await?;
     let listener = Broker::new(address)?;
     let meridian_server = TestServer::new("meridian", &listener, cluster.nodes(), &dir);
     // Measure connections first, because they could reuse memory freed after a load, which would hide their cost.
@@ -77,7 +83,8 @@ async fn compare_with_kafka(
     eprintln!("warming up, and measuring what the disk can do");
     disk_baseline::warm_up(dir, scale.count(WARM_UP_BYTES)).await?;
     let disk_dir = dir.to_owned();
-    let [small_writes, _, large_writes] = spawn_blocking(move || limits::measure_disk(&disk_dir, scale.duration(1.0))).await??;
+    let [small_writes, _, large_writes] =
+        spawn_blocking(move || limits::measure_disk(&disk_dir, scale.duration(1.0))).await??;
     let kafka = Kafka::start(&jars, KAFKA_OPTIONS, sites, dir.join("kafka")).await?;
     let servers = [meridian_server, TestServer::new("kafka", kafka.broker(0)?, kafka.nodes(), dir)];
     for (server, seconds) in servers.iter().zip(MAX_WARM_UP_SECS) {

@@ -61,7 +61,8 @@ impl<'a> TestServer<'a> {
         loop {
             let mut rates = Vec::new();
             for mode in WARM_UP_MODES {
-                let (produced, consumed) = self.produce_and_consume(mode, None, WARM_UP_SAMPLE_DURATION).await?;
+                let (produced, consumed) =
+                    self.produce_and_consume(mode, None, WARM_UP_SAMPLE_DURATION).await?;
                 rates.extend([produced.rate, consumed.events_per_sec]);
             }
             // Use the geometric mean, because the single-event rates would vanish in a sum.
@@ -92,7 +93,8 @@ impl<'a> TestServer<'a> {
         // The batch mode of `load` is unused here, because the publisher is created with `mode`.
         let load = PublishLoad { target_rate, ..PublishLoad::max_rate(BatchMode::Batched, None) };
         let tracker = Arc::new(AckTracker::new(timings, None));
-        let publisher = self.broker.connect_publisher(&topic, Tuning::Throughput, mode, Arc::clone(&tracker)).await?;
+        let publisher =
+            self.broker.connect_publisher(&topic, Tuning::Throughput, mode, Arc::clone(&tracker)).await?;
         let (published, usage) =
             self.with_usage(load::publish(Sender::Kafka(publisher), load, timings, tracker)).await?;
         self.verify_and_sync(&topic, published.total_acked).await?;
@@ -106,7 +108,8 @@ impl<'a> TestServer<'a> {
             (watch::channel(Some(LoadClock::start())), watch::channel(Some(events)));
         // The latency tuning keeps the client's default fetch size.
         let reader = Reader::Kafka(self.broker.connect_reader(topic, Tuning::Latency)?);
-        let (read, usage) = self.with_usage(read::read_all_events(reader, Duration::MAX, clock, total)).await?;
+        let (read, usage) =
+            self.with_usage(read::read_all_events(reader, Duration::MAX, clock, total)).await?;
         Ok(Throughput::new(
             events as f64 / read.last_arrival.saturating_sub(read.first_arrival).as_secs_f64(),
             events,

@@ -68,8 +68,10 @@ pub fn median<T>(turns: &[T], value_of: impl Fn(&T) -> f64) -> f64 {
 /// Compares Meridian's throughput with Kafka's.
 pub fn throughput_figure<T>(label: &str, results: &[Vec<T>; 2], rate: impl Fn(&T) -> Throughput) -> Figure {
     let [(meridian_result, meridian_text), (kafka_result, kafka_text)] = results.each_ref().map(|turns| {
-        let (events, cpu) =
-            (median(turns, |turn| rate(turn).events_per_sec), median(turns, |turn| rate(turn).cpu_secs_per_event));
+        let (events, cpu) = (
+            median(turns, |turn| rate(turn).events_per_sec),
+            median(turns, |turn| rate(turn).cpu_secs_per_event),
+        );
         (events, format!("{} ({:.1} µs of CPU each)", format_count(events.round() as u64), cpu * 1e6))
     });
     Figure {
@@ -85,10 +87,19 @@ pub fn throughput_figure<T>(label: &str, results: &[Vec<T>; 2], rate: impl Fn(&T
 /// stall may be the cause.
 pub fn latency_figure(label: &str, results: &[Vec<AckLatency>; 2]) -> Figure {
     let [(meridian_result, meridian_text), (kafka_result, kafka_text)] = results.each_ref().map(|turns| {
-        let (p50, p99) = (median(turns, |turn| turn.p50_micros as f64), median(turns, |turn| turn.p99_micros as f64));
+        let (p50, p99) =
+            (median(turns, |turn| turn.p50_micros as f64), median(turns, |turn| turn.p99_micros as f64));
         let invalid =
             turns.iter().filter_map(|turn| Some(format!("; in one turn {}", turn.invalid_reason.as_ref()?)));
-        (p99, format!("{} ms (p50 {}{})", format_ms(p99 as u64), format_ms(p50 as u64), invalid.collect::<String>()))
+        (
+            p99,
+            format!(
+                "{} ms (p50 {}{})",
+                format_ms(p99 as u64),
+                format_ms(p50 as u64),
+                invalid.collect::<String>()
+            ),
+        )
     });
     Figure {
         label: comparison_label(label, results),
@@ -126,17 +137,25 @@ mod tests {
 
     #[test]
     fn compares_rates_by_median() {
-        let turns = |rates: [f64; 3]| rates.map(|events_per_sec| Throughput { events_per_sec, cpu_secs_per_event: 2e-6 }).to_vec();
+        let turns = |rates: [f64; 3]| {
+            rates.map(|events_per_sec| Throughput { events_per_sec, cpu_secs_per_event: 2e-6 }).to_vec()
+        };
         let figure =
             throughput_figure("produced", &[turns([9e3, 1.0, 3e3]), turns([2e3, 1e9, 1e3])], |rate| *rate);
-        assert_eq!([figure.label, figure.measured_text], ["produced, beside Kafka", "3,000 (2.0 µs of CPU each)"]);
+        assert_eq!(
+            [figure.label, figure.measured_text],
+            ["produced, beside Kafka", "3,000 (2.0 µs of CPU each)"]
+        );
         assert_eq!((figure.checked_value, figure.bound), (1.5, Some(Bound::AtLeast(1.0))));
     }
 
     #[test]
     fn reports_skipped_turns_and_missed_rate() {
-        let latency =
-            |p99_micros, invalid: Option<&str>| AckLatency { p50_micros: 500, p99_micros, invalid_reason: invalid.map(str::to_owned) };
+        let latency = |p99_micros, invalid: Option<&str>| AckLatency {
+            p50_micros: 500,
+            p99_micros,
+            invalid_reason: invalid.map(str::to_owned),
+        };
         let meridian_result = vec![latency(1000, None), latency(3000, Some("sender late"))];
         let figure = latency_figure("p99", &[meridian_result, vec![latency(4000, None); 2]]);
         assert_eq!(figure.label, "p99, beside Kafka; 2 of 3 turns");

@@ -121,7 +121,8 @@ impl MeridianCluster {
     /// # Errors
     /// Fails if a node is unreachable or has no such metric.
     pub async fn metric_sum(&self, name: &str) -> Result<f64, BenchError> {
-        let node_values = futures::future::try_join_all(self.nodes.iter().map(|node| node.metric(name))).await?;
+        let node_values =
+            futures::future::try_join_all(self.nodes.iter().map(|node| node.metric(name))).await?;
         Ok(node_values.into_iter().sum())
     }
 

@@ -62,7 +62,9 @@ async fn open_channel(region: &Region) -> Result<AuthenticatedChannel, BenchErro
     if let Some(credentials) = &region.credentials {
         let files = TlsFiles { ca: Some(credentials.ca_path.clone()), ..TlsFiles::default() };
         tls = Some(ClientTls::read(files).map_err(|error| to_error(&error))?);
-        api_key_header = Some(format!("Bearer {}", credentials.api_key.reveal()).parse().map_err(|error| to_error(&error))?);
+        api_key_header = Some(
+            format!("Bearer {}", credentials.api_key.reveal()).parse().map_err(|error| to_error(&error))?,
+        );
     }
     let endpoint = Endpoint::from_shared(region.endpoint.clone()).map_err(|error| to_error(&error))?;
     let connector = tower::service_fn(move |address| dial(address, tls.clone()));

@@ -77,7 +77,8 @@ impl Node {
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(io("create a node's directory"))?;
-        std::fs::write(dir.join("node.toml"), build_node_toml(&spec, all_specs)).map_err(io("write a node.toml"))?;
+        std::fs::write(dir.join("node.toml"), build_node_toml(&spec, all_specs))
+            .map_err(io("write a node.toml"))?;
         let mut format_command = node_command(binary, "format", &spec, &dir)?;
         if !format_command.status().await.map_err(io("format a node"))?.success() {
             return Err(BenchError::other(format!(

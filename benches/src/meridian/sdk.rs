@@ -50,7 +50,11 @@ impl SdkPublisher {
     pub async fn send(&mut self, key: Bytes, value: Bytes, scheduled_at: Duration) -> Result<(), BenchError> {
         let delivery = self.publisher.send(Event::new(value).with_key(key)).await?;
         // Ignore a send error, because the channel closes only after a failure that the tracker already has.
-        let _ = self.deliveries.send(PendingEvent { scheduled_at, enqueued_at: self.tracker.clock().now(), delivery });
+        let _ = self.deliveries.send(PendingEvent {
+            scheduled_at,
+            enqueued_at: self.tracker.clock().now(),
+            delivery,
+        });
         Ok(())
     }
 

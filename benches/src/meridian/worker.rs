@@ -74,8 +74,10 @@ impl Worker {
             let settle_results = self.client.settle(request).await?.into_inner().leases;
             let lease_error = settle_results.iter().find_map(|lease| lease.error.as_ref());
             if lease_error.is_some() || settle_results.len() != settlement_count {
-                let message =
-                    format!("{} leases of {settlement_count} are settled; one was lost: {lease_error:?}", settle_results.len());
+                let message = format!(
+                    "{} leases of {settlement_count} are settled; one was lost: {lease_error:?}",
+                    settle_results.len()
+                );
                 return Err(BenchError::other(message));
             }
             round.record_acks(settlement_count);
@@ -113,7 +115,10 @@ mod tests {
         let mut sender = SdkPublisher::new(region, "jobs", None, tracker).await.unwrap();
         let (events, due_time) = (EventGenerator::new(100), Duration::ZERO);
         for index in 0..EVENT_COUNT {
-            sender.send(events.key(index), events.value(EventStamp { index, due_time }), due_time).await.unwrap();
+            sender
+                .send(events.key(index), events.value(EventStamp { index, due_time }), due_time)
+                .await
+                .unwrap();
         }
         sender.finish().await.unwrap();
         let round = Arc::new(QueueRound::new(EVENT_COUNT));

@@ -68,8 +68,10 @@ struct Competitor {
 /// # Errors
 /// Fails if a name is unknown or a server misbehaves.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let is_selected = |competitor: &&Competitor| only.is_empty() || only.iter().any(|name| name == competitor.name);
-    let systems: Vec<System> = COMPETITORS.iter().filter(is_selected).map(|competitor| competitor.system).collect();
+    let is_selected =
+        |competitor: &&Competitor| only.is_empty() || only.iter().any(|name| name == competitor.name);
+    let systems: Vec<System> =
+        COMPETITORS.iter().filter(is_selected).map(|competitor| competitor.system).collect();
     let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, &systems, dir).await?;
     let scale = figures.scale;
     eprintln!("{MERIDIAN}");
@@ -85,8 +87,12 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
         }
         for competitor in COMPETITORS.iter().filter(|competitor| competitor.name == name) {
             eprintln!("{}", competitor.system.name());
-            let competitor_rate =
-                Box::pin(measure_rate(&figures.bench(), competitor.system, scale.count(competitor.events_per_round))).await?;
+            let competitor_rate = Box::pin(measure_rate(
+                &figures.bench(),
+                competitor.system,
+                scale.count(competitor.events_per_round),
+            ))
+            .await?;
             figures.add(vec![comparison_figure(meridian_rate, competitor, competitor_rate)]);
         }
     }

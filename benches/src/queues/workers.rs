@@ -42,7 +42,9 @@ impl Workers {
                 let region = &meridian.regions()[0];
                 Self::Meridian(meridian::Worker::join(region, (stream, QUEUE), WORKER_COUNT).await?)
             }
-            Cluster::JetStream(servers) => Self::JetStream(servers.connect_workers(stream, QUEUE, WORKER_COUNT).await?),
+            Cluster::JetStream(servers) => {
+                Self::JetStream(servers.connect_workers(stream, QUEUE, WORKER_COUNT).await?)
+            }
             Cluster::Kafka(servers) => {
                 servers.create_topic(stream).await?;
                 let workers = servers.start_workers(site, tools.kafka()?, (stream, QUEUE), WORKER_COUNT)?;

@@ -7,7 +7,7 @@ use super::evaluation::{median, metric_value, valid_outcomes};
 use super::format_number;
 use crate::error::BenchError;
 use crate::latency::Quantiles;
-use crate::plan::{Flush, Metric, Benchmark, Security, Sync, System, Tuning, Workload};
+use crate::plan::{Benchmark, Flush, Metric, Security, Sync, System, Tuning, Workload};
 use crate::record::CaseRecord;
 
 const CHART_WIDTH_PX: u32 = 900;
@@ -109,14 +109,21 @@ fn bar_chart(
     }
     let height = BAR_HEIGHT_PX * bars.len() as u32 + 3 * MARGIN_PX;
     let svg = render_svg((CHART_WIDTH_PX, height), |area| {
-        area.draw(&Text::new(title.to_owned(), (MARGIN_PX as i32, MARGIN_PX as i32 / 2), ("sans-serif", 17)))?;
+        area.draw(&Text::new(
+            title.to_owned(),
+            (MARGIN_PX as i32, MARGIN_PX as i32 / 2),
+            ("sans-serif", 17),
+        ))?;
         let width = f64::from(CHART_WIDTH_PX - LABEL_WIDTH_PX - 6 * MARGIN_PX);
         for (index, (label, value, colour)) in bars.iter().enumerate() {
             let top = (2 * MARGIN_PX + BAR_HEIGHT_PX * index as u32) as i32;
             let left = LABEL_WIDTH_PX as i32;
             let right = left + ((value / max) * width).round().max(1.0) as i32;
             area.draw(&Text::new(label.clone(), (MARGIN_PX as i32, top + 4), ("sans-serif", 14)))?;
-            area.draw(&Rectangle::new([(left, top), (right, top + BAR_HEIGHT_PX as i32 - 6)], colour.filled()))?;
+            area.draw(&Rectangle::new(
+                [(left, top), (right, top + BAR_HEIGHT_PX as i32 - 6)],
+                colour.filled(),
+            ))?;
             area.draw(&Text::new(format_number(*value), (right + 6, top + 4), ("sans-serif", 14)))?;
         }
         Ok(())
@@ -192,7 +199,8 @@ fn median_curve(latencies: &[&Quantiles]) -> Vec<(f64, f64)> {
             .map(|(_, micros)| *micros as f64 / 1000.0);
         Some((nines(percentile), median(values.collect())?.max(0.001)))
     };
-    let below_max = first_quantiles.curve.iter().enumerate().filter(|(_, (percentile, _))| *percentile < 100.0);
+    let below_max =
+        first_quantiles.curve.iter().enumerate().filter(|(_, (percentile, _))| *percentile < 100.0);
     below_max.filter_map(|(index, (percentile, _))| point_at(index, *percentile)).collect()
 }
 

@@ -1,7 +1,7 @@
 //! Evaluates the recorded results against their targets.
 
-use crate::plan::{Bound, Metric, Benchmark, Target};
-use crate::record::{Outcome, CaseRecord};
+use crate::plan::{Benchmark, Bound, Metric, Target};
+use crate::record::{CaseRecord, Outcome};
 
 /// The result of checking one target.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,15 +33,25 @@ impl Evaluation {
                 })
                 .collect(),
         };
-        let median_of = |values: &[(usize, f64)]| median(values.iter().map(|(_, compared_value)| *compared_value).collect());
+        let median_of = |values: &[(usize, f64)]| {
+            median(values.iter().map(|(_, compared_value)| *compared_value).collect())
+        };
         let (subject_median, theirs) = (median_of(&subject_median), theirs.as_deref().map(median_of));
         let compared_value = match theirs {
             None => subject_median,
-            Some(theirs) => subject_median.zip(theirs).and_then(|(subject_median, theirs)| target.bound.compare(subject_median, theirs)),
+            Some(theirs) => subject_median
+                .zip(theirs)
+                .and_then(|(subject_median, theirs)| target.bound.compare(subject_median, theirs)),
         };
         let min = per_turn_comparisons.iter().copied().min_by(f64::total_cmp);
         let max = per_turn_comparisons.iter().copied().max_by(f64::total_cmp);
-        Self { subject_median, baseline_median: theirs.flatten(), compared_value, range: min.zip(max), bound: target.bound }
+        Self {
+            subject_median,
+            baseline_median: theirs.flatten(),
+            compared_value,
+            range: min.zip(max),
+            bound: target.bound,
+        }
     }
 
     /// Returns the text for the report's verdict column.
@@ -56,7 +66,12 @@ impl Evaluation {
 }
 
 /// Returns the turn number and metric value of each valid turn of a case.
-pub fn values_by_turn(row: &Benchmark, case: &str, metric: Metric, records: &[CaseRecord]) -> Vec<(usize, f64)> {
+pub fn values_by_turn(
+    row: &Benchmark,
+    case: &str,
+    metric: Metric,
+    records: &[CaseRecord],
+) -> Vec<(usize, f64)> {
     valid_outcomes(row.name, case, records)
         .filter_map(|(turn, outcome)| Some((turn, metric_value(metric, outcome)?)))
         .collect()
@@ -131,7 +146,7 @@ pub const fn metric_label(metric: Metric) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::Bound::{MaxAboveBaseline, AtLeast, AtMost};
+    use crate::plan::Bound::{AtLeast, AtMost, MaxAboveBaseline};
 
     fn record(case: &str, turn: usize, rate: f64, invalid: bool) -> CaseRecord {
         let invalid = invalid.then(|| "late".to_owned());
@@ -158,7 +173,14 @@ mod tests {
         assert_eq!((evaluation.range, evaluation.verdict()), (Some((1.0, 4.0)), "reached"));
         assert_eq!(Evaluation::new(&row, &target(AtMost(1.9)), &records).verdict(), "MISSED");
         let difference_evaluation = Evaluation::new(&row, &target(MaxAboveBaseline(10.0)), &records);
-        assert_eq!((difference_evaluation.compared_value, difference_evaluation.range, difference_evaluation.verdict()), (Some(10.0), Some((0.0, 20.0)), "reached"));
+        assert_eq!(
+            (
+                difference_evaluation.compared_value,
+                difference_evaluation.range,
+                difference_evaluation.verdict()
+            ),
+            (Some(10.0), Some((0.0, 20.0)), "reached")
+        );
         assert_eq!(Evaluation::new(&row, &target(MaxAboveBaseline(9.9)), &records).verdict(), "MISSED");
         // An invalid turn is ignored, and its unpaired counterpart yields no per-turn ratio.
         records.push(record("a", 4, 1000.0, true));

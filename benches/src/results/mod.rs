@@ -9,8 +9,8 @@ use crate::error::BenchError;
 use crate::latency::Quantiles;
 use crate::limits::{MachineLimits, SyncRate};
 use crate::machine::MachineInfo;
-use crate::plan::{Bound, Metric, Benchmark, Sync, System, Timings, VALUE_BYTES};
-use crate::record::{Outcome, CaseRecord};
+use crate::plan::{Benchmark, Bound, Metric, Sync, System, Timings, VALUE_BYTES};
+use crate::record::{CaseRecord, Outcome};
 use crate::server::Profile;
 use crate::text::{Table, format_count, format_mib, format_quantiles};
 pub use charts::Chart;
@@ -114,7 +114,10 @@ impl Report<'_> {
                     number(evaluation.subject_median),
                     target.baseline_case.unwrap_or("–").to_owned(),
                     number(evaluation.baseline_median),
-                    evaluation.compared_value.filter(|_| is_compared).map_or_else(|| "–".to_owned(), format_compared),
+                    evaluation
+                        .compared_value
+                        .filter(|_| is_compared)
+                        .map_or_else(|| "–".to_owned(), format_compared),
                     range.map_or_else(
                         || "–".to_owned(),
                         |(min, max)| format!("{} to {}", format_compared(min), format_compared(max)),
@@ -137,13 +140,20 @@ impl Report<'_> {
             let cases = self.rows.iter().flat_map(|row| row.cases.iter().map(move |case| (row.name, case)));
             let system_cases = cases.filter(|(_, case)| matches_system(case.system));
             let outcomes = system_cases.flat_map(|(row, case)| valid_outcomes(row, &case.name, self.records));
-            outcomes.filter_map(|(_, outcome)| metric_value(Metric::PeakMemory, outcome)).max_by(f64::total_cmp)
+            outcomes
+                .filter_map(|(_, outcome)| metric_value(Metric::PeakMemory, outcome))
+                .max_by(f64::total_cmp)
         };
         let ours = peak_memory(|system| matches!(system, System::Meridian(_)))?;
         let theirs = peak_memory(|system| system == System::JetStream(Sync::Lazy))?;
         let (ratio, bound) = (ours / theirs, Bound::AtMost(0.5));
-        let evaluation =
-            Evaluation { subject_median: Some(ours), baseline_median: Some(theirs), compared_value: Some(ratio), range: None, bound };
+        let evaluation = Evaluation {
+            subject_median: Some(ours),
+            baseline_median: Some(theirs),
+            compared_value: Some(ratio),
+            range: None,
+            bound,
+        };
         Some(
             [
                 "all of these",
@@ -201,7 +211,9 @@ impl Report<'_> {
         let mut table = Table::new(&["limit", "before", "after"]);
         let [limits_before, limits_after] = self.limits;
         for (disk_before, disk_after) in limits_before.disk.iter().zip(&limits_after.disk) {
-            let cell = |sync: &SyncRate| format!("{} ms, {} MiB/s", format_quantiles(&sync.took), format_mib(sync.rate));
+            let cell = |sync: &SyncRate| {
+                format!("{} ms, {} MiB/s", format_quantiles(&sync.took), format_mib(sync.rate))
+            };
             let kib = disk_before.bytes / 1024;
             let name = format!("write {kib} KiB + fdatasync, p50 / p99 / max, sequential over written zeros");
             table.add_row(vec![name, cell(disk_before), cell(disk_after)]);

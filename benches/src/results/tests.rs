@@ -8,7 +8,12 @@ fn sample_benchmark() -> Benchmark {
         let workload = Workload::Publish(PublishLoad::max_rate(BatchMode::Single, Some(1)));
         Case { name: name.to_owned(), system, topology: Topology::SingleNode, workload }
     };
-    let target = |metric, bound| Target { metric, subject_case: "meridian", baseline_case: Some("jetstream-lazy"), bound };
+    let target = |metric, bound| Target {
+        metric,
+        subject_case: "meridian",
+        baseline_case: Some("jetstream-lazy"),
+        bound,
+    };
     Benchmark {
         name: "made-up",
         title: "A row",
@@ -88,7 +93,8 @@ fn reports_verdict_for_every_target() {
 
 #[test]
 fn lists_failed_and_invalid_turns() {
-    let invalid_outcome = Outcome { invalid: Some("sent at 50 % of the rate".to_owned()), ..sample_outcome(500.0, 1.0) };
+    let invalid_outcome =
+        Outcome { invalid: Some("sent at 50 % of the rate".to_owned()), ..sample_outcome(500.0, 1.0) };
     let records = [
         sample_record("meridian", 1, Ok(invalid_outcome)),
         sample_record("jetstream-lazy", 1, Err("it ended\nwith many words".to_owned())),

@@ -14,7 +14,7 @@ use crate::disk_baseline;
 use crate::error::{BenchError, io};
 use crate::measure::BenchRunner;
 use crate::plan::{
-    Case, Metric, PublishLoad, Benchmark, Security, System, Timings, Topology, VALUE_BYTES, Workload,
+    Benchmark, Case, Metric, PublishLoad, Security, System, Timings, Topology, VALUE_BYTES, Workload,
 };
 use crate::results::median;
 use crate::rows;
@@ -64,10 +64,15 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let row = rate_benchmark()?;
     let (mut disk_rates, mut turns) = (Vec::new(), Vec::new());
     for turn in 1..=scale.count(bench.timings.repetitions as u64) {
-        disk_rates.push(disk_baseline::measure_appends(bench.dir, 1 << 20, bench.timings.limit_probe).await?.bytes);
+        disk_rates
+            .push(disk_baseline::measure_appends(bench.dir, 1 << 20, bench.timings.limit_probe).await?.bytes);
         for case in &row.cases {
             let result = Box::pin(measure_case(bench, case)).await?;
-            eprintln!("  {turn} {}: {} events/s", case.name, format_count(result.events_per_sec.round() as u64));
+            eprintln!(
+                "  {turn} {}: {} events/s",
+                case.name,
+                format_count(result.events_per_sec.round() as u64)
+            );
             turns.push((case.name.as_str(), result));
         }
     }
@@ -162,7 +167,8 @@ async fn fill_recycle_pool(
         // Enough files for the whole load plus one second.
         let seconds = (bench.timings.warm_up + bench.timings.measured_period).as_secs_f64() + 1.0;
         let files_needed = (rate * VALUE_BYTES as f64 * seconds / VOLUME_FILE_BYTES).ceil() as u64;
-        let (slow_load, started) = (PublishLoad { target_rate: Some(SLOW_EVENTS_PER_SEC), ..load }, Instant::now());
+        let (slow_load, started) =
+            (PublishLoad { target_rate: Some(SLOW_EVENTS_PER_SEC), ..load }, Instant::now());
         while started.elapsed() < RECYCLE_TIMEOUT {
             total_events += bench.send_burst(cluster, topology, slow_load, (STREAM, total_events)).await?;
             volume_files = scan_volumes(cluster).await?;
@@ -193,10 +199,15 @@ impl VolumeFiles {
             let name = entry.map_err(io("read the volume's directory"))?.file_name();
             let name = name.to_string_lossy();
             let number = name.strip_prefix("volume-").and_then(|name| name.strip_suffix(".rounds"));
-            active_file_seq = active_file_seq.max(number.and_then(|number| u64::from_str_radix(number, 16).ok()).unwrap_or(0));
+            active_file_seq = active_file_seq
+                .max(number.and_then(|number| u64::from_str_radix(number, 16).ok()).unwrap_or(0));
             files_awaiting_reuse += u64::from(name.ends_with("-used"));
         }
-        Ok(Self { active_file_seq, files_awaiting_reuse, files_reused: recycled.saturating_sub(files_awaiting_reuse) })
+        Ok(Self {
+            active_file_seq,
+            files_awaiting_reuse,
+            files_reused: recycled.saturating_sub(files_awaiting_reuse),
+        })
     }
 }
 
@@ -208,7 +219,8 @@ mod tests {
     #[test]
     fn row_keeps_only_jetstream_rate_targets() {
         let row = rate_benchmark().unwrap();
-        let baseline_case: Vec<_> = row.targets.iter().map(|figure| (figure.baseline_case, figure.bound)).collect();
+        let baseline_case: Vec<_> =
+            row.targets.iter().map(|figure| (figure.baseline_case, figure.bound)).collect();
         let sixfold_target = |name| (Some(name), Bound::AtLeast(6.0));
         assert_eq!(baseline_case, ["jetstream-lazy", "jetstream-lazy-batched"].map(sixfold_target));
         assert_eq!((row.cases.len(), row.cases[0].system), (3, MERIDIAN));

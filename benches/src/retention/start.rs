@@ -19,7 +19,8 @@ const STORED_GIB: f64 = 10.0;
 const BASELINE_FILE_GIB: f64 = 2.0;
 
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
-    let disk_read = disk_baseline::measure_cold_read(bench.dir, scale.bytes(BASELINE_FILE_GIB).max(1 << 20)).await?;
+    let disk_read =
+        disk_baseline::measure_cold_read(bench.dir, scale.bytes(BASELINE_FILE_GIB).max(1 << 20)).await?;
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
     cluster.create_stream(STREAM).await?;
     let events = scale.bytes(STORED_GIB) / VALUE_BYTES as u64;

@@ -99,7 +99,10 @@ fn run(
                 continue;
             }
             let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
-            print_line(&format!("== {} (run {repetition} of {repetitions}, MERIDIAN_SEED={seed})", scenario.name));
+            print_line(&format!(
+                "== {} (run {repetition} of {repetitions}, MERIDIAN_SEED={seed})",
+                scenario.name
+            ));
             let result = run_once(scenario, RunOptions { seed, short }, repetition);
             match &result.ended {
                 RunStatus::Ok => print_line(&format!("   OK after {:.0} s", result.seconds)),

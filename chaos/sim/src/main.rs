@@ -99,8 +99,16 @@ fn parse_mutant(name: Option<&str>) -> Option<Mutant> {
     Some(known_mutant.unwrap_or_else(|| panic!("unknown mutant {name}, expected one of {:?}", Mutant::ALL)))
 }
 
-fn run_seeds(seed_count: u64, first_seed: u64, jobs: usize, minutes: Option<u64>, mutant: Option<Mutant>) -> ExitCode {
-    println!("running {seed_count} seeds from {first_seed}; to repeat them: make sim SEEDS={seed_count} FROM={first_seed}");
+fn run_seeds(
+    seed_count: u64,
+    first_seed: u64,
+    jobs: usize,
+    minutes: Option<u64>,
+    mutant: Option<Mutant>,
+) -> ExitCode {
+    println!(
+        "running {seed_count} seeds from {first_seed}; to repeat them: make sim SEEDS={seed_count} FROM={first_seed}"
+    );
     let started = Instant::now();
     let time_limit = minutes.map(|minutes| Duration::from_secs(60 * minutes));
     let (mut histories, mut events, mut operations, mut faults, mut simulated_us) =
@@ -183,7 +191,9 @@ fn run_mutants(max_seeds: u64, first_seed: u64, jobs: usize, only_mutant: Option
         "| mutant | breaks, and is caught by the checker of | seeds it took | the seed, which passes unmutated | seeds before in which another checker was first |"
     );
     println!("| --- | --- | --- | --- | --- |");
-    for mutant in Mutant::ALL.into_iter().filter(|mutant| only_mutant.is_none_or(|only_mutant| only_mutant == *mutant)) {
+    for mutant in
+        Mutant::ALL.into_iter().filter(|mutant| only_mutant.is_none_or(|only_mutant| only_mutant == *mutant))
+    {
         let result = mutants::find_catching_seed(mutant, first_seed, max_seeds, jobs);
         let (invariant, seeds_tried, other_violations) =
             (mutants::violated_invariant(mutant), result.seeds_tried, result.other_violations);
@@ -194,7 +204,9 @@ fn run_mutants(max_seeds: u64, first_seed: u64, jobs: usize, only_mutant: Option
                 println!("| {mutant:?} | {invariant} | {seeds_tried} | {seed} | {other_violations} |");
                 eprintln!("  {mutant:?}: {}", violation.message);
             }
-            None => println!("| {mutant:?} | {invariant}: NOT CAUGHT | {seeds_tried} | – | {other_violations} |"),
+            None => {
+                println!("| {mutant:?} | {invariant}: NOT CAUGHT | {seeds_tried} | – | {other_violations} |")
+            }
         }
     }
     println!("{caught_count} of {mutant_count} mutants were caught by the expected checker");

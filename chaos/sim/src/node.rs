@@ -193,13 +193,20 @@ impl Node {
         };
         let mut shard_ids: Vec<ShardId> =
             recovered.shards.keys().chain(recovered.promises.keys()).chain(shards).copied().collect();
-        shard_ids.extend(process.index.applied_marks().map_err(|e| e.to_string())?.into_iter().map(|(shard, _)| shard));
+        shard_ids.extend(
+            process.index.applied_marks().map_err(|e| e.to_string())?.into_iter().map(|(shard, _)| shard),
+        );
         shard_ids.sort_unstable();
         shard_ids.dedup();
         let mut replayed_frames = 0;
         for id in shard_ids {
-            let (host, frame_count) =
-                process.recover(self.id, id, local_origin, &recovered, (self.stored_logs.get(&id), checkers))?;
+            let (host, frame_count) = process.recover(
+                self.id,
+                id,
+                local_origin,
+                &recovered,
+                (self.stored_logs.get(&id), checkers),
+            )?;
             replayed_frames += frame_count;
             if let Some(from) = host.discard_from {
                 process.write_queue.discard(id, from);
@@ -252,7 +259,8 @@ impl Process {
     ) -> Result<(ShardHost, u64), String> {
         let error = |e: &dyn std::fmt::Display| format!("shard {id}: {e}");
         let promised_epoch = recovered.promises.get(&id).map_or(LeaderEpoch(0), |promise| promise.epoch);
-        let mut host = self.host_from_index(local_node, id, local_origin, promised_epoch).map_err(|e| error(&e))?;
+        let mut host =
+            self.host_from_index(local_node, id, local_origin, promised_epoch).map_err(|e| error(&e))?;
         let applied_seq = host.replica.marks().applied;
         let recovered_shard = recovered.shards.get(&id).cloned().map(|recovered_shard| {
             match mutant::is(Mutant::MarkForgotten) {
@@ -275,14 +283,16 @@ impl Process {
             is_past_incarnation && !mutant::is(Mutant::PastIsReplayed),
         );
         host.is_past_incarnation = is_past_incarnation;
-        (host.log, host.has_dropped_frames) = self.read_applied_log(id, applied_seq, &open_plan, (stored_log, checkers))?;
+        (host.log, host.has_dropped_frames) =
+            self.read_applied_log(id, applied_seq, &open_plan, (stored_log, checkers))?;
         let mut replayed_frames = 0;
         for (seq, location) in std::mem::take(&mut open_plan.frames_to_replay) {
             let frame = self.volume.reader().read_expecting(location, id, seq).map_err(|e| error(&e))?;
             if frame.header.kind == FrameKind::Checkpoint {
                 // Apply all earlier frames first, as production startup does, because they had been applied when the
                 // checkpoint was accepted.
-                let earlier_effects: Vec<FrameEffects> = host.unapplied_frames.drain(..).map(|frame| frame.effects).collect();
+                let earlier_effects: Vec<FrameEffects> =
+                    host.unapplied_frames.drain(..).map(|frame| frame.effects).collect();
                 self.index.apply(id, &earlier_effects).map_err(|e| error(&e))?;
                 let dropped_run = DroppedRun::from_checkpoint(&frame).map_err(|e| error(&e))?;
                 self.index.skip_dropped_run(id, &dropped_run, location).map_err(|e| error(&e))?;
@@ -293,11 +303,21 @@ impl Process {
                     &dropped_run,
                 )?;
                 let mut log = std::mem::take(&mut host.log);
-                log.extend_from_slice(checkers.reference.frames_between(id, dropped_run.first_seq(), dropped_run.last_seq()));
-                let reopened_host =
-                    self.host_from_index(local_node, id, local_origin, promised_epoch).map_err(|e| error(&e))?;
-                host =
-                    ShardHost { log, is_past_incarnation, has_dropped_frames: true, last_skipped_seq: dropped_run.last_seq(), ..reopened_host };
+                log.extend_from_slice(checkers.reference.frames_between(
+                    id,
+                    dropped_run.first_seq(),
+                    dropped_run.last_seq(),
+                ));
+                let reopened_host = self
+                    .host_from_index(local_node, id, local_origin, promised_epoch)
+                    .map_err(|e| error(&e))?;
+                host = ShardHost {
+                    log,
+                    is_past_incarnation,
+                    has_dropped_frames: true,
+                    last_skipped_seq: dropped_run.last_seq(),
+                    ..reopened_host
+                };
                 continue;
             }
             let effects = frame_effects(&frame, location);
@@ -319,7 +339,8 @@ impl Process {
         if open_plan.promise_maybe_lost {
             host.replica.set_promise_maybe_lost();
         }
-        host.recovered_applied = recovered_shard.map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied_seq);
+        host.recovered_applied =
+            recovered_shard.map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied_seq);
         for range in open_plan.damaged_seqs.iter() {
             self.reader.quarantine().add(id, range);
         }
@@ -402,10 +423,19 @@ impl Process {
             for frame in frames {
                 if frame.header.kind == FrameKind::Checkpoint {
                     let dropped_run = DroppedRun::from_checkpoint(&frame)?;
-                    checkers.retention.check_checkpoint(&checkers.reference, "this node", id, &dropped_run)?;
+                    checkers.retention.check_checkpoint(
+                        &checkers.reference,
+                        "this node",
+                        id,
+                        &dropped_run,
+                    )?;
                     has_dropped = true;
                     let first_seq = Seq(applied_frames.len() as u64 + 1);
-                    applied_frames.extend_from_slice(checkers.reference.frames_between(id, first_seq, dropped_run.last_seq()));
+                    applied_frames.extend_from_slice(checkers.reference.frames_between(
+                        id,
+                        first_seq,
+                        dropped_run.last_seq(),
+                    ));
                 } else {
                     applied_frames.push(frame);
                 }
@@ -444,7 +474,12 @@ impl Process {
 
     /// Returns the newest applied frame at or below `seq` whose epoch is at most `epoch`, or `None` if it cannot be
     /// read.
-    pub fn newest_point(&self, shard: ShardId, seq: Seq, epoch: meridian_types::LogEpoch) -> Option<LogPoint> {
+    pub fn newest_point(
+        &self,
+        shard: ShardId,
+        seq: Seq,
+        epoch: meridian_types::LogEpoch,
+    ) -> Option<LogPoint> {
         self.reader.newest_point(shard, seq, epoch).ok()
     }
 

@@ -40,7 +40,8 @@ pub struct RunOutcome {
 impl RunOutcome {
     /// Returns whether the run passed with too few operations or faults to be meaningful.
     pub fn is_too_short(&self) -> bool {
-        self.violation.is_none() && (self.operation_count < MIN_OPERATIONS || self.fault_count < MIN_FAULT_COUNT)
+        self.violation.is_none()
+            && (self.operation_count < MIN_OPERATIONS || self.fault_count < MIN_FAULT_COUNT)
     }
 }
 
@@ -104,7 +105,7 @@ fn with_mutant<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
 
 /// Runs the cores unmodified, because builds without debug assertions have no mutants.
 #[cfg(not(debug_assertions))]
-fn with<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
+fn with_mutant<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
     assert!(mutant.is_none_or(mutant::is), "this build has no mutants");
     work()
 }

@@ -44,8 +44,9 @@ impl Settler {
             }
             let Some(file) = self.pending_files.pop() else { return Ok(None) };
             if let Ok(Some(scanned_file)) = reader.scan(file) {
-                self.current_compaction = Compaction::plan(&scanned_file, &volume.log_ends(), index, &reader)?
-                    .map(|compaction| (file, compaction));
+                self.current_compaction =
+                    Compaction::plan(&scanned_file, &volume.log_ends(), index, &reader)?
+                        .map(|compaction| (file, compaction));
             }
         }
     }

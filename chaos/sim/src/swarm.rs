@@ -81,8 +81,10 @@ impl SwarmConfig {
     /// Chooses a random configuration.
     pub fn random(rng: &mut Rng) -> Self {
         let region_count = [1, 2, 2, 2, 3][rng.random_range(0..5)];
-        let nodes_per_region: Vec<u32> = (0..region_count).map(|_| [3, 3, 3, 3, 1, 5, 5][rng.random_range(0..7)]).collect();
-        let replication_factors = nodes_per_region.iter().map(|count| (*count).min([3, 5][rng.random_range(0..2)])).collect();
+        let nodes_per_region: Vec<u32> =
+            (0..region_count).map(|_| [3, 3, 3, 3, 1, 5, 5][rng.random_range(0..7)]).collect();
+        let replication_factors =
+            nodes_per_region.iter().map(|count| (*count).min([3, 5][rng.random_range(0..2)])).collect();
         let mut fault_weights = FaultWeights::default();
         let all_weights: [&mut u32; 25] = [
             &mut fault_weights.crash,

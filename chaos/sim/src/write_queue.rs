@@ -94,7 +94,9 @@ impl WriteQueue {
 
     /// Returns whether no write is in progress and nothing is queued for `shard`.
     pub fn is_idle_for(&self, shard: ShardId) -> bool {
-        let lacks_shard = |queue: &VecDeque<Submission>| queue.iter().all(|queued_submission| queued_submission.shard != shard);
+        let lacks_shard = |queue: &VecDeque<Submission>| {
+            queue.iter().all(|queued_submission| queued_submission.shard != shard)
+        };
         self.current_round.is_none() && lacks_shard(&self.incoming) && lacks_shard(&self.pending)
     }
 
@@ -157,17 +159,22 @@ impl WriteQueue {
             }
         }
         let mut completions = Vec::new();
-        while let Some(finished_submission) = self.pending.pop_front_if(|queued_submission| queued_submission.next_entry_index == queued_submission.entries.len()) {
+        while let Some(finished_submission) = self.pending.pop_front_if(|queued_submission| {
+            queued_submission.next_entry_index == queued_submission.entries.len()
+        }) {
             let completion = match finished_submission.completion {
                 Completion::Frames(_) => {
-                    let entry_locations = finished_submission.entries.iter().zip(finished_submission.locations);
+                    let entry_locations =
+                        finished_submission.entries.iter().zip(finished_submission.locations);
                     Completion::Frames(
                         entry_locations
                             .filter_map(|(entry, location)| Some((log_point(entry)?, location?)))
                             .collect(),
                     )
                 }
-                Completion::Repaired(verified_frames, _) => Completion::Repaired(verified_frames, finished_submission.locations),
+                Completion::Repaired(verified_frames, _) => {
+                    Completion::Repaired(verified_frames, finished_submission.locations)
+                }
                 Completion::Settled(_) => Completion::Settled(finished_submission.locations),
                 other => other,
             };

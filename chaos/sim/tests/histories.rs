@@ -20,10 +20,19 @@ fn seeds(base_count: u64) -> Range<u64> {
 #[test]
 fn same_seed_gives_identical_trace() {
     for seed in seeds(12) {
-        let (first_run, second_run) = (run::run_history(seed, None, true), run::run_history(seed, None, true));
+        let (first_run, second_run) =
+            (run::run_history(seed, None, true), run::run_history(seed, None, true));
         assert!(first_run.trace_lines == second_run.trace_lines, "seed {seed}");
-        assert_eq!((first_run.trace_hash, first_run.event_count), (second_run.trace_hash, second_run.event_count), "seed {seed}");
-        assert_eq!(run::run_history(seed, None, false).trace_hash, first_run.trace_hash, "seed {seed}: kept or not");
+        assert_eq!(
+            (first_run.trace_hash, first_run.event_count),
+            (second_run.trace_hash, second_run.event_count),
+            "seed {seed}"
+        );
+        assert_eq!(
+            run::run_history(seed, None, false).trace_hash,
+            first_run.trace_hash,
+            "seed {seed}: kept or not"
+        );
     }
     let hashes: BTreeSet<u128> = (0..12).map(|seed| run::run_history(seed, None, false).trace_hash).collect();
     assert_eq!(hashes.len(), 12, "each seed is another history");
@@ -51,7 +60,8 @@ fn checkers_catch_mutants() {
     // These mutants take hundreds of seeds or more to catch, so only `make sim-mutants` runs them.
     let rarely_caught = [Mutant::OneMajority, Mutant::DoubtCounts, Mutant::DoubtFollowsAtOnce];
     for mutant in Mutant::ALL.into_iter().filter(|mutant| !rarely_caught.contains(mutant)) {
-        let (result, invariant) = (mutants::find_catching_seed(mutant, 0, 600, 2), mutants::violated_invariant(mutant));
+        let (result, invariant) =
+            (mutants::find_catching_seed(mutant, 0, 600, 2), mutants::violated_invariant(mutant));
         assert!(result.caught_by.is_some(), "{mutant:?} is not caught by the checker of {invariant}");
     }
 }

@@ -110,8 +110,9 @@ async fn run_subscription(
     let (mut lanes, mut progress) = (ValuesByPartition::new(), ReaderProgress::default());
     loop {
         let total = *expected_count.borrow();
-        if total.is_some_and(|total| progress.event_count >= total && progress.caught_up_at_count == Some(progress.event_count))
-        {
+        if total.is_some_and(|total| {
+            progress.event_count >= total && progress.caught_up_at_count == Some(progress.event_count)
+        }) {
             return lanes;
         }
         let message = tokio::select! {
@@ -182,7 +183,8 @@ fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &ValuesBy
                 .iter()
                 .map(|extent| (extent.lane.expect("a lane").partition, extent.end))
                 .collect();
-            let has_all_events = lanes.iter().all(|(partition, lane)| ends.get(partition) == Some(&(lane.len() as u64)));
+            let has_all_events =
+                lanes.iter().all(|(partition, lane)| ends.get(partition) == Some(&(lane.len() as u64)));
             if has_all_events && ends.len() == lanes.len() { Ok(listing) } else { Err(format!("{ends:?}")) }
         });
         let mut client = ClusterServiceClient::new(channel);
@@ -206,7 +208,10 @@ fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &ValuesBy
         match &first_node_result {
             None => first_node_result = Some((listing, digests)),
             Some(first_node_result) => {
-                assert!(*first_node_result == (listing, digests), "{node} lists other lanes or bytes: {first_node_result:?}")
+                assert!(
+                    *first_node_result == (listing, digests),
+                    "{node} lists other lanes or bytes: {first_node_result:?}"
+                )
             }
         }
     }
@@ -343,7 +348,14 @@ fn reader_waits_for_unavailable_lane() {
         unsettled.map_or(Ok(()), |row| Err(format!("{row:?}")))
     });
     cluster.create_stream(STREAM, PARTITIONS);
-    let load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, 4 * EVENTS_PER_SEC, numbered_events().take(3000));
+    let load = LoadGenerator::start(
+        &runtime,
+        &cluster,
+        "us",
+        STREAM,
+        4 * EVENTS_PER_SEC,
+        numbered_events().take(3000),
+    );
     let acked = load.finish_all(&runtime);
     let (lanes, events) = (values_by_partition(&acked), acked.len() as u64);
     for node in cluster.node_names() {
@@ -371,14 +383,20 @@ fn reader_waits_for_unavailable_lane() {
     assert!(error.retry_after.is_some(), "{error}");
     let partial_count = wait_until("the reader has what is there", TIMEOUT, || {
         let progress = subscriber.progress();
-        assert_eq!(progress.caught_up_at_count, None, "the reader was wrongly reported as caught up: {progress:?}");
+        assert_eq!(
+            progress.caught_up_at_count, None,
+            "the reader was wrongly reported as caught up: {progress:?}"
+        );
         if progress.event_count > 0 { Ok(progress.event_count) } else { Err(format!("{progress:?}")) }
     });
     // Wait longer than a caught-up mark would take to arrive.
     let wait_start = Instant::now();
     wait_until("some time passes", TIMEOUT, || {
         let progress = subscriber.progress();
-        assert!(progress.caught_up_at_count.is_none() && progress.event_count < events, "{progress:?} of {events}");
+        assert!(
+            progress.caught_up_at_count.is_none() && progress.event_count < events,
+            "{progress:?} of {events}"
+        );
         if wait_start.elapsed() > Duration::from_secs(3) { Ok(()) } else { Err("not yet".to_owned()) }
     });
     cluster.start_node(&victim);
@@ -428,11 +446,13 @@ fn restarted_node_serves_missed_events_once_ready() {
     let mut published_count = 0;
     for node in cluster.nodes_of("us") {
         cluster.kill9(&node);
-        let lines: Vec<String> = (published_count..published_count + 3_000).map(|number| number.to_string()).collect();
+        let lines: Vec<String> =
+            (published_count..published_count + 3_000).map(|number| number.to_string()).collect();
         cluster.publish("us", STREAM, &lines, &[]);
         published_count += lines.len() as u64;
         cluster.start_node(&node);
-        let delivered = runtime.block_on(count_until_caught_up(connect_channel(&runtime, cluster.endpoint(&node))));
+        let delivered =
+            runtime.block_on(count_until_caught_up(connect_channel(&runtime, cluster.endpoint(&node))));
         assert_eq!(delivered, published_count, "{node}");
     }
 }

@@ -94,7 +94,8 @@ async fn flood(endpoint: String, next_event_number: Arc<AtomicU64>, deadline: In
     let client = connect(&endpoint);
     let payload = Bytes::from(vec![b'x'; MIB - 1024]);
     for _ in 0..PUBLISHES_IN_FLIGHT {
-        let (mut client, payload, next_event_number) = (client.clone(), payload.clone(), next_event_number.clone());
+        let (mut client, payload, next_event_number) =
+            (client.clone(), payload.clone(), next_event_number.clone());
         tasks.push(tokio::spawn(async move {
             let mut flood = FloodResult::default();
             while Instant::now() < deadline {
@@ -278,12 +279,21 @@ impl MemorySampler {
 
 #[test]
 fn memory_stays_bounded_under_abusive_clients() {
-    let cluster = TestCluster::start(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: Some(set_small_limits) });
+    let cluster = TestCluster::start(ClusterSetup {
+        regions: &["us"],
+        wan_rtts: "",
+        edit_settings: Some(set_small_limits),
+    });
     cluster.create_stream(STREAM, 5);
     let bound_bytes = metric(&cluster, "meridian_memory_bound_bytes");
     let pid = cluster.pid("us");
     let idle_bytes = memory_bytes(pid, "VmRSS");
-    assert!(bound_bytes > 0 && idle_bytes < bound_bytes / 2, "{} MiB of {} when idle", idle_bytes >> 20, bound_bytes >> 20);
+    assert!(
+        bound_bytes > 0 && idle_bytes < bound_bytes / 2,
+        "{} MiB of {} when idle",
+        idle_bytes >> 20,
+        bound_bytes >> 20
+    );
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
@@ -298,7 +308,12 @@ fn memory_stays_bounded_under_abusive_clients() {
         high_water_bytes >> 20,
         bound_bytes >> 20
     ));
-    assert!(peak_bytes.max(high_water_bytes) <= bound_bytes, "{} MiB of {} MiB", high_water_bytes >> 20, bound_bytes >> 20);
+    assert!(
+        peak_bytes.max(high_water_bytes) <= bound_bytes,
+        "{} MiB of {} MiB",
+        high_water_bytes >> 20,
+        bound_bytes >> 20
+    );
     assert!(flood.rejected_publishes > 0, "nobody had to wait: the flood was none");
     assert!(acked_count > 0, "nothing was taken");
 
@@ -313,7 +328,12 @@ fn memory_stays_bounded_under_abusive_clients() {
     assert!(metric(&cluster, slow_reader_metric) > 0, "nobody was cut off");
     runtime.block_on(assert_acked_events_stored(cluster.endpoint("us"), &flood));
     let high_water_bytes = memory_bytes(pid, "VmHWM");
-    assert!(high_water_bytes <= bound_bytes, "{} MiB of {} MiB after reading it all", high_water_bytes >> 20, bound_bytes >> 20);
+    assert!(
+        high_water_bytes <= bound_bytes,
+        "{} MiB of {} MiB after reading it all",
+        high_water_bytes >> 20,
+        bound_bytes >> 20
+    );
 }
 
 /// Runs all abusive clients concurrently.
@@ -340,7 +360,9 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
     let deadline = Instant::now() + FLOOD_DURATION;
     let non_reading_publishers: Vec<JoinHandle<Result<(), u64>>> = batch_calls
         .into_iter()
-        .map(|batch_calls| tokio::spawn(publish_without_reading(batch_calls, deadline + 20 * SLOW_READER_TIMEOUT)))
+        .map(|batch_calls| {
+            tokio::spawn(publish_without_reading(batch_calls, deadline + 20 * SLOW_READER_TIMEOUT))
+        })
         .collect();
     let partial_sender = tokio::spawn(send_partial_messages(endpoint.clone(), deadline));
     let next_event_number = Arc::new(AtomicU64::new(0));

@@ -221,26 +221,35 @@ fn follower_damaged_while_down_is_repaired_locally() {
 #[test]
 fn former_replica_supplies_frames_for_repair() {
     let runtime = new_runtime();
-    let cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 2);
+    let cluster =
+        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 2);
     cluster.create_stream(STREAM, 1);
     publish(&cluster, 0);
     let nodes = cluster.nodes_of("us");
     let intact_digests = wait_until("both nodes hold it", TIMEOUT, || {
         let (first_digests, second_digests) =
             (lane_digests(&runtime, &cluster, &nodes[0]), lane_digests(&runtime, &cluster, &nodes[1]));
-        if first_digests == second_digests { Ok(first_digests) } else { Err(format!("{first_digests:?}, {second_digests:?}")) }
+        if first_digests == second_digests {
+            Ok(first_digests)
+        } else {
+            Err(format!("{first_digests:?}, {second_digests:?}"))
+        }
     });
     cluster.set_replication("us", 1);
     // Only one node receives the following events.
     publish(&cluster, EVENTS_PER_PUBLISH);
-    let has_last_event =
-        |node: &String| !find_in_volume(cluster.node_dir(node), event_line(2 * EVENTS_PER_PUBLISH - 1).as_bytes()).is_empty();
+    let has_last_event = |node: &String| {
+        !find_in_volume(cluster.node_dir(node), event_line(2 * EVENTS_PER_PUBLISH - 1).as_bytes()).is_empty()
+    };
     let holders: Vec<&String> = nodes.iter().filter(|node| has_last_event(node)).collect();
     let [holder] = holders[..] else { panic!("one node holds the shard: {holders:?}") };
 
     flip_bit(&event_location(&cluster, holder, DAMAGED_EVENT_NUMBER));
     let report = digests_or_damage(&runtime, &cluster, holder);
-    assert!(report.is_err_and(|offset| offset <= DAMAGED_EVENT_NUMBER), "the digest reads what is on the disk");
+    assert!(
+        report.is_err_and(|offset| offset <= DAMAGED_EVENT_NUMBER),
+        "the digest reads what is on the disk"
+    );
     assert_eq!(wait_repaired(&cluster, holder), 1);
     let repaired_digests = lane_digests(&runtime, &cluster, holder);
     for (lane, (end, _)) in intact_digests {
@@ -259,8 +268,13 @@ fn replica_with_lost_tail_is_in_doubt_until_caught_up() {
         publish(&cluster, published_count);
         published_count += EVENTS_PER_PUBLISH;
         let intact_digests = wait_until("the replicas agree", TIMEOUT, || {
-            let (first_digests, second_digests) = (lane_digests(&runtime, &cluster, &victim), lane_digests(&runtime, &cluster, &healthy_node));
-            if first_digests == second_digests { Ok(first_digests) } else { Err(format!("{first_digests:?}, {second_digests:?}")) }
+            let (first_digests, second_digests) =
+                (lane_digests(&runtime, &cluster, &victim), lane_digests(&runtime, &cluster, &healthy_node));
+            if first_digests == second_digests {
+                Ok(first_digests)
+            } else {
+                Err(format!("{first_digests:?}, {second_digests:?}"))
+            }
         });
         cluster.kill9(&victim);
         flip_bit(&event_location(&cluster, &victim, published_count - EVENTS_PER_PUBLISH / 2));
@@ -268,7 +282,11 @@ fn replica_with_lost_tail_is_in_doubt_until_caught_up() {
         wait_repaired(&cluster, &victim);
         wait_until("the replicas agree again", TIMEOUT, || {
             let current_digests = lane_digests(&runtime, &cluster, &victim);
-            if current_digests == intact_digests { Ok(()) } else { Err(format!("{current_digests:?}, not {intact_digests:?}")) }
+            if current_digests == intact_digests {
+                Ok(())
+            } else {
+                Err(format!("{current_digests:?}, not {intact_digests:?}"))
+            }
         });
         let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
         if log.contains("is no longer in doubt") {

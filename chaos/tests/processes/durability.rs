@@ -54,7 +54,8 @@ impl UsClient {
 
 #[test]
 fn events_become_durable_remotely_after_link_heals() {
-    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: None });
+    let mut cluster =
+        TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: None });
     let proxy = PeerProxy::install(&mut cluster);
     cluster.create_stream(STREAM, 1);
     cluster.create_stream(TWO_REGION_STREAM, 1);
@@ -65,7 +66,8 @@ fn events_become_durable_remotely_after_link_heals() {
         if row["min_regions"] == 2 { Ok(()) } else { Err(row.to_string()) }
     });
     let us = UsClient::connect(&cluster);
-    let (long_wait_publisher, short_wait_publisher) = (us.publisher(STREAM, 2, MAX_WAIT), us.publisher(STREAM, 2, SHORT_WAIT));
+    let (long_wait_publisher, short_wait_publisher) =
+        (us.publisher(STREAM, 2, MAX_WAIT), us.publisher(STREAM, 2, SHORT_WAIT));
     // These publishers request fewer regions than their stream requires.
     let (strict_long_wait, strict_short_wait) =
         (us.publisher(TWO_REGION_STREAM, 1, MAX_WAIT), us.publisher(TWO_REGION_STREAM, 1, SHORT_WAIT));
@@ -79,7 +81,11 @@ fn events_become_durable_remotely_after_link_heals() {
     let mut pending_acks = Vec::new();
     for (stream, publisher) in [(STREAM, &short_wait_publisher), (TWO_REGION_STREAM, &strict_short_wait)] {
         let (ack, missing_regions) = us.publish(publisher);
-        assert_eq!((ack.regions.to_vec(), missing_regions, ack.offset.0), (vec!["us".to_owned()], 1, 1), "{stream}");
+        assert_eq!(
+            (ack.regions.to_vec(), missing_regions, ack.offset.0),
+            (vec!["us".to_owned()], 1, 1),
+            "{stream}"
+        );
         assert_eq!(us.await_durable(stream, &ack, SHORT_WAIT), ["us"], "the time has passed");
         pending_acks.push((stream, ack));
     }

@@ -86,8 +86,10 @@ fn copy_dir(from: &Path, to: &Path) {
 fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     // Prevent elections, because one during the snapshot would append an `EpochStart` frame to every shard, and
     // restoring the snapshot would then fault them all.
-    let mut cluster =
-        TestCluster::start(ClusterSetup { edit_settings: Some(tolerate_long_pauses), ..ClusterSetup::default() });
+    let mut cluster = TestCluster::start(ClusterSetup {
+        edit_settings: Some(tolerate_long_pauses),
+        ..ClusterSetup::default()
+    });
     let (affected_stream, unaffected_stream) = create_two_streams(&cluster);
     for stream in [&affected_stream, &unaffected_stream] {
         cluster.publish("us", stream, &json_lines("before", 50), &[]);

@@ -193,7 +193,8 @@ impl Fixture {
         self.runtime.block_on(async {
             let client = Client::connect(endpoint, ClientOptions::default()).expect("a client");
             let options = ConsumerOptions { from: StartFrom::Cursor(cursor), ..ConsumerOptions::default() };
-            let (mut consumer, mut first_available) = (client.consumer(stream, options).expect("a consumer"), 1);
+            let (mut consumer, mut first_available) =
+                (client.consumer(stream, options).expect("a consumer"), 1);
             loop {
                 match consumer.next().await.expect("it reads") {
                     Item::Event(event) => {
@@ -301,7 +302,10 @@ fn drop_oldest_keeps_publishing_on_full_disk() {
     assert_eq!(gaps.first().map(|gap| &gap["first"]), Some(&0.into()), "{gaps:?}");
     fixture.cluster.kill9("eu");
     let first_available = fixture.check_stored(STREAM);
-    assert!(fixture.metric(DROPPED_EARLY_METRIC) >= first_available && first_available > 1, "they are counted");
+    assert!(
+        fixture.metric(DROPPED_EARLY_METRIC) >= first_available && first_available > 1,
+        "they are counted"
+    );
     let (first_offset, gap_end) = fixture.first_event_and_gap(STREAM);
     assert!(
         first_offset >= first_available && gap_end == first_offset,

@@ -88,7 +88,11 @@ fn has_marker(dir: &Path, stream: &str) -> bool {
 }
 
 /// Reads from the start, and returns the events by offset and the reported gaps.
-fn read_events_and_gaps(cluster: &TestCluster, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
+fn read_events_and_gaps(
+    cluster: &TestCluster,
+    region: &str,
+    stream: &str,
+) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
     let consume =
         ["consume", stream, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
     let stdout = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
@@ -108,7 +112,11 @@ fn read_events_and_gaps(cluster: &TestCluster, region: &str, stream: &str) -> (B
 }
 
 /// Waits until a region has the last event, and returns its events and gaps.
-fn wait_for_last_event(cluster: &TestCluster, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
+fn wait_for_last_event(
+    cluster: &TestCluster,
+    region: &str,
+    stream: &str,
+) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
     wait_until(&format!("{region} has the end of {stream}"), TIMEOUT, || {
         let (events, gaps) = read_events_and_gaps(cluster, region, stream);
         if events.contains_key(&(TOTAL_EVENTS - 1)) {
@@ -152,7 +160,10 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
     for stream in [ARCHIVED_STREAM, EXPIRED_STREAM] {
         publish(&cluster, stream, EVENTS_BEFORE_OUTAGE..EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE);
         publish(&cluster, stream, EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE..TOTAL_EVENTS);
-        assert_eq!(wait_for_last_event(&cluster, "ap", stream), (expected_events(stream, 0..TOTAL_EVENTS), vec![]));
+        assert_eq!(
+            wait_for_last_event(&cluster, "ap", stream),
+            (expected_events(stream, 0..TOTAL_EVENTS), vec![])
+        );
     }
     lower_retention(&cluster, &[ARCHIVED_STREAM, EXPIRED_STREAM]);
     for (region, stream) in [("us", ARCHIVED_STREAM), ("us", EXPIRED_STREAM), ("ap", EXPIRED_STREAM)] {
@@ -174,7 +185,10 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
     );
     let (received_events, reported_gaps) = wait_for_last_event(&cluster, "eu", EXPIRED_STREAM);
     let [gap] = &reported_gaps[..] else { panic!("one gap is expected: {reported_gaps:?}") };
-    assert!(gap.start == EVENTS_BEFORE_OUTAGE && gap.end >= EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE, "{gap:?}");
+    assert!(
+        gap.start == EVENTS_BEFORE_OUTAGE && gap.end >= EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE,
+        "{gap:?}"
+    );
     assert_eq!(
         received_events,
         expected_events(EXPIRED_STREAM, (0..gap.start).chain(gap.end..TOTAL_EVENTS)),
@@ -191,7 +205,10 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
     // Stop the other regions, so that readers cannot fetch missing events from them.
     cluster.kill9("us");
     cluster.kill9("ap");
-    assert_eq!(read_events_and_gaps(&cluster, "eu", ARCHIVED_STREAM), (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
+    assert_eq!(
+        read_events_and_gaps(&cluster, "eu", ARCHIVED_STREAM),
+        (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![])
+    );
     assert_eq!(read_events_and_gaps(&cluster, "eu", EXPIRED_STREAM), (received_events, reported_gaps));
 }
 
@@ -207,7 +224,10 @@ fn gap_closes_when_region_with_events_returns() {
     cluster.kill9("eu");
     publish(&cluster, ARCHIVED_STREAM, EVENTS_BEFORE_OUTAGE..EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE);
     publish(&cluster, ARCHIVED_STREAM, EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE..TOTAL_EVENTS);
-    assert_eq!(wait_for_last_event(&cluster, "ap", ARCHIVED_STREAM), (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
+    assert_eq!(
+        wait_for_last_event(&cluster, "ap", ARCHIVED_STREAM),
+        (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![])
+    );
     lower_retention(&cluster, &[ARCHIVED_STREAM]);
     wait_until("us has dropped the beginning", TIMEOUT, || {
         if has_marker(cluster.node_dir("us"), ARCHIVED_STREAM) {
@@ -226,7 +246,11 @@ fn gap_closes_when_region_with_events_returns() {
         cluster.cli(&["gap", "list", "--json", "--region", "eu"]).ok().json()
     };
     let (_, reported_gaps) = wait_for_last_event(&cluster, "eu", ARCHIVED_STREAM);
-    assert_eq!(reported_gaps.first().map(|gap| gap.start), Some(EVENTS_BEFORE_OUTAGE), "nobody in reach has them");
+    assert_eq!(
+        reported_gaps.first().map(|gap| gap.start),
+        Some(EVENTS_BEFORE_OUTAGE),
+        "nobody in reach has them"
+    );
     assert_eq!(list_gaps(&cluster)[0]["unasked"], serde_json::json!(["ap"]));
 
     cluster.start_node("ap");
@@ -234,7 +258,10 @@ fn gap_closes_when_region_with_events_returns() {
         let gaps = list_gaps(&cluster);
         if gaps[0]["held_by"] == serde_json::json!(["ap"]) { Ok(()) } else { Err(format!("{gaps:?}")) }
     });
-    assert_eq!(read_events_and_gaps(&cluster, "eu", ARCHIVED_STREAM), (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
+    assert_eq!(
+        read_events_and_gaps(&cluster, "eu", ARCHIVED_STREAM),
+        (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![])
+    );
     let (_, metrics) = get(cluster.admin_url("eu"), "/metrics").expect("metrics");
     assert!(metrics.lines().any(|line| line == "meridian_gap_events{region=\"eu\"} 0"), "{metrics}");
 }

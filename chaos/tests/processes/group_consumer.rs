@@ -114,7 +114,9 @@ async fn wait_handled(handled: &Mutex<HandledNumbers>, expected: &HandledNumbers
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(TIMEOUT, all_handled).await.unwrap_or_else(|_| panic!("timed out; handled so far: {:?}", snapshot()));
+    timeout(TIMEOUT, all_handled)
+        .await
+        .unwrap_or_else(|_| panic!("timed out; handled so far: {:?}", snapshot()));
 }
 
 async fn run_member(mut consumer: GroupConsumer, handled: Arc<Mutex<HandledNumbers>>) {

@@ -11,7 +11,7 @@ use meridian_sdk::{Client, ClientOptions, Event, GroupOptions, GroupScope, Start
 use meridian_types::{Partition, ShardNo, StreamId, TenantId, shard_of, shard_of_group};
 use tokio::runtime::Runtime;
 
-use crate::support::members::{GroupClient, HandledLog, partition_owners, new_runtime};
+use crate::support::members::{GroupClient, HandledLog, new_runtime, partition_owners};
 
 const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
@@ -116,7 +116,11 @@ fn global_group_fails_over_and_old_region_becomes_standby() {
     cluster.kill9("us");
     wait_until("the members in us know that they have nothing", TIMEOUT, || {
         let lost_partitions = lost_partitions.load(Ordering::Relaxed);
-        if lost_partitions >= PARTITIONS as usize { Ok(()) } else { Err(format!("{lost_partitions} partitions are lost")) }
+        if lost_partitions >= PARTITIONS as usize {
+            Ok(())
+        } else {
+            Err(format!("{lost_partitions} partitions are lost"))
+        }
     });
     let count_handled_by = |region: &str| handled.events().iter().filter(|row| row.handler == region).count();
     wait_until("eu takes over", TIMEOUT, || {
@@ -130,7 +134,8 @@ fn global_group_fails_over_and_old_region_becomes_standby() {
     handled.wait_for_all(&later_values);
     assert_eq!(count_handled_by("us"), handled_by_us, "us took events again");
     let first_values: BTreeSet<&String> = first_values.iter().collect();
-    let redelivered = handled.events().into_iter().skip(handled_before).find(|row| first_values.contains(&row.value));
+    let redelivered =
+        handled.events().into_iter().skip(handled_before).find(|row| first_values.contains(&row.value));
     assert!(redelivered.is_none(), "it was committed, and eu knew: {redelivered:?}");
     handled.assert_duplicates_marked();
 }
@@ -138,7 +143,8 @@ fn global_group_fails_over_and_old_region_becomes_standby() {
 #[test]
 fn members_keep_partitions_when_coordinator_dies() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let mut cluster =
+        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     cluster.create_stream(STREAM, PARTITIONS);
     let (name, handled) = ("billing", HandledLog::default());
     let group = GroupClient::connect(&runtime, cluster.endpoints("us"), "us", (STREAM, name));
@@ -160,7 +166,11 @@ fn members_keep_partitions_when_coordinator_dies() {
     let published_values = acked_values(load.finish(&runtime));
     handled.wait_for_all(&published_values);
     let group_after_kill = group.wait_committed();
-    assert_eq!(partition_owners(&group_after_kill), partition_owners(&balanced_group), "everybody keeps what it has");
+    assert_eq!(
+        partition_owners(&group_after_kill),
+        partition_owners(&balanced_group),
+        "everybody keeps what it has"
+    );
     handled.assert_exactly(&published_values);
     for member in members {
         member.leave(&runtime);
@@ -170,8 +180,11 @@ fn members_keep_partitions_when_coordinator_dies() {
 #[test]
 fn groups_follow_added_partitions_and_recreated_stream() {
     let runtime = new_runtime();
-    let cluster =
-        TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None });
+    let cluster = TestCluster::start(ClusterSetup {
+        regions: &["us", "eu"],
+        wan_rtts: "us-eu=10ms",
+        edit_settings: None,
+    });
     cluster.create_stream(STREAM, 2);
     let (mut groups, mut members, mut handled) = (Vec::new(), Vec::new(), Vec::new());
     for region in ["us", "eu"] {
@@ -179,8 +192,13 @@ fn groups_follow_added_partitions_and_recreated_stream() {
             |name| GroupClient::connect(&runtime, cluster.endpoints(region), region, (STREAM, name));
         let (group, queue) = (new_client("search"), new_client("mails"));
         let (handled_by_group, handled_by_queue) = (HandledLog::default(), HandledLog::default());
-        members.extend([group.join(group_options(), &handled_by_group), group.join(group_options(), &handled_by_group)]);
-        members.push(queue.spawn_worker(region, WorkerOptions::default(), &handled_by_queue, |_| async { Ok(()) }));
+        members.extend([
+            group.join(group_options(), &handled_by_group),
+            group.join(group_options(), &handled_by_group),
+        ]);
+        members.push(
+            queue.spawn_worker(region, WorkerOptions::default(), &handled_by_queue, |_| async { Ok(()) }),
+        );
         handled.extend([handled_by_group, handled_by_queue]);
         groups.push(group);
     }
@@ -206,7 +224,8 @@ fn groups_follow_added_partitions_and_recreated_stream() {
 #[test]
 fn every_node_lists_group_changes_immediately() {
     let runtime = new_runtime();
-    let cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let cluster =
+        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     cluster.create_stream(STREAM, 1);
     runtime.block_on(async {
         for endpoint in cluster.endpoints("us") {

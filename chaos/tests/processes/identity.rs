@@ -93,13 +93,20 @@ fn rejects_wrong_settings_or_directory_without_writing() {
         &cluster.expect_startup_failure(&cluster.config_path("us")),
         &["on-disk format 2", "upgrade"],
     );
-    assert_eq!(std::fs::read(&meta_path).expect("volume.meta is readable"), newer_format_meta, "not written to");
+    assert_eq!(
+        std::fs::read(&meta_path).expect("volume.meta is readable"),
+        newer_format_meta,
+        "not written to"
+    );
     std::fs::write(&meta_path, &original_meta).expect("volume.meta is writable");
 
     for file in [wrong_dir_config, unknown_key_config] {
         std::fs::remove_file(file).expect("the file exists");
     }
-    assert!(read_files(cluster.node_dir("eu")) == files_before.1, "the other node's directory was written to");
+    assert!(
+        read_files(cluster.node_dir("eu")) == files_before.1,
+        "the other node's directory was written to"
+    );
     assert!(
         read_files(&cluster.node_dir("us").join("volume"))
             .into_iter()

@@ -26,7 +26,8 @@ fn numbered_lines(count: u64) -> Vec<String> {
 
 #[test]
 fn mirrored_events_are_not_at_risk_after_restart() {
-    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: None });
+    let mut cluster =
+        TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: None });
     cluster.create_stream(STREAM, 4);
     cluster.publish("us", STREAM, &numbered_lines(5_000), &[]);
     let _ = cluster.wait_converged(STREAM, TIMEOUT);

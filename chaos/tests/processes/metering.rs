@@ -92,7 +92,9 @@ impl MeteredCluster {
             v1::Organisation { name: "acme".into(), tenants, rate_card: "list".into(), ..Default::default() };
         // Retry until every node has reported its feature level.
         wait_until("metering begins", TIMEOUT, || {
-            metered.with_admin("us", async |admin| admin.start_metering(METERING_WINDOW).await).map_err(error_text)
+            metered
+                .with_admin("us", async |admin| admin.start_metering(METERING_WINDOW).await)
+                .map_err(error_text)
         });
         metered
             .with_admin("us", async |admin| admin.put_rate_card("list", RATE_CARD, false).await)
@@ -163,7 +165,8 @@ impl MeteredCluster {
             .with_admin(queried_region, async |admin| admin.usage(request).await)
             .map_err(error_text)?
             .rows;
-        let region_quantity = |row: v1::UsageRow| Some((row.keys[0].clone(), row.counted.get(meter)?.parse().ok()?));
+        let region_quantity =
+            |row: v1::UsageRow| Some((row.keys[0].clone(), row.counted.get(meter)?.parse().ok()?));
         Ok(rows.into_iter().filter_map(region_quantity).collect())
     }
 
@@ -187,7 +190,11 @@ impl MeteredCluster {
     ) {
         wait_until(&format!("{queried_region} knows the {meter} of {stream}"), TIMEOUT, || {
             let actual_usage = self.usage(queried_region, month, stream, meter)?;
-            if actual_usage == *expected { Ok(()) } else { Err(format!("{actual_usage:?}, not {expected:?}")) }
+            if actual_usage == *expected {
+                Ok(())
+            } else {
+                Err(format!("{actual_usage:?}, not {expected:?}"))
+            }
         });
     }
 
@@ -222,7 +229,10 @@ impl MeteredCluster {
             self.with_admin(region, async |admin| admin.check_invoice(invoice_ref()).await)
                 .map_err(error_text)
         });
-        assert!(invoice_check.differences.is_empty() && invoice_check.frames > 0, "{region}: {invoice_check:#?}");
+        assert!(
+            invoice_check.differences.is_empty() && invoice_check.frames > 0,
+            "{region}: {invoice_check:#?}"
+        );
         assert_eq!(invoice_check.replayed_digest, invoice_check.sealed_digest);
         self.assert_no_alarm(region, month);
         let format = v1::get_invoice_request::Format::Unspecified;
@@ -309,7 +319,10 @@ fn billing_matches_logs_after_kills_and_restore() {
     }
 
     let ingress = metered.log_bytes(STREAM);
-    assert!(ingress["us"] > bytes_before["us"] && ingress["eu"] > bytes_before["eu"], "{bytes_before:?}, then {ingress:?}");
+    assert!(
+        ingress["us"] > bytes_before["us"] && ingress["eu"] > bytes_before["eu"],
+        "{bytes_before:?}, then {ingress:?}"
+    );
     let transfer = [("us".to_owned(), ingress["eu"]), ("eu".to_owned(), ingress["us"])].into();
     let now = clock.now_ms();
     for region in ["us", "eu"] {
@@ -332,7 +345,10 @@ fn billing_matches_logs_after_kills_and_restore() {
     let invoice = metered.verify_invoice("us", &month);
     assert_eq!(metered.verify_invoice("eu", &month), invoice);
     let total_bytes = ingress.values().chain(read_once_bytes.values()).sum::<u64>();
-    assert_eq!((billed_quantity(&invoice, "ingress"), billed_quantity(&invoice, "transfer")), (total_bytes, total_bytes));
+    assert_eq!(
+        (billed_quantity(&invoice, "ingress"), billed_quantity(&invoice, "transfer")),
+        (total_bytes, total_bytes)
+    );
 }
 
 /// Configures nodes to delete expired events immediately, even if another region has not read them.
@@ -349,7 +365,11 @@ fn enable_fast_retention(table: &mut toml::Table) {
 #[test]
 fn unfetched_events_are_not_billed_as_transfer() {
     const EXPIRED_MARKER: &str = "gone-before-eu-is-back";
-    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: Some(enable_fast_retention) };
+    let setup = ClusterSetup {
+        regions: &["us", "eu"],
+        wan_rtts: "us-eu=10ms",
+        edit_settings: Some(enable_fast_retention),
+    };
     let clock = ClusterClock::starting_at(MID_MONTH_UNIX_SECS);
     let mut metered = MeteredCluster::start(clock.start_cluster(setup, 1));
     let _ = metered
@@ -383,7 +403,11 @@ fn unfetched_events_are_not_billed_as_transfer() {
         };
         let (us, eu) = (lanes("us")?, lanes("eu")?);
         let origin_lane = us.iter().find(|lane| lane.origin == "us").ok_or("no lane")?;
-        if eu.iter().any(|lane| lane.end == origin_lane.end) { Ok(origin_lane.bytes) } else { Err(format!("{eu:?}")) }
+        if eu.iter().any(|lane| lane.end == origin_lane.end) {
+            Ok(origin_lane.bytes)
+        } else {
+            Err(format!("{eu:?}"))
+        }
     });
     metered.wait_sealed("us", clock.now_ms() + 2000);
     let actual_usage = |meter| metered.usage("us", "", "short", meter).expect("usage");
@@ -401,7 +425,8 @@ fn month_seals_on_time_despite_clock_years_ahead() {
     let (month, end) = BILLING_MONTH;
     // Start far enough from the month's end for a slow machine.
     let reference_clock = ClusterClock::starting_at(end - 900);
-    let mut cluster = reference_clock.start_cluster(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let mut cluster = reference_clock
+        .start_cluster(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     let offset = reference_clock.offset_secs;
     let mut clocks = BTreeMap::new();
     for node in cluster.node_names() {

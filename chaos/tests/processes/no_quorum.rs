@@ -32,7 +32,8 @@ fn stream_ref() -> Option<v1::StreamRef> {
 }
 
 fn publish(cluster: &TestCluster) {
-    let lines: Vec<String> = (0..EVENTS_PER_PUBLISH).map(|number| format!(r#"{{"number":{number}}}"#)).collect();
+    let lines: Vec<String> =
+        (0..EVENTS_PER_PUBLISH).map(|number| format!(r#"{{"number":{number}}}"#)).collect();
     cluster.publish("us", STREAM, &lines, &[]);
 }
 
@@ -81,7 +82,8 @@ fn assert_not_ready(status: Status) {
 #[test]
 fn node_without_quorum_serves_reads_and_rejects_writes() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let mut cluster =
+        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     cluster.create_stream(STREAM, 4);
     publish(&cluster);
     for node in cluster.node_names() {
@@ -141,7 +143,9 @@ fn node_without_quorum_serves_reads_and_rejects_writes() {
     while !(caught_up && received_events == 2 * EVENTS_PER_PUBLISH) {
         assert!(started.elapsed() < TIMEOUT, "{received_events} events");
         match next_response(&runtime, &mut responses, TIMEOUT).expect("the remaining events arrive in time") {
-            Response::Batch(batch) => (received_events, caught_up) = (received_events + u64::from(batch.events), false),
+            Response::Batch(batch) => {
+                (received_events, caught_up) = (received_events + u64::from(batch.events), false)
+            }
             Response::Mark(mark) => caught_up = mark.caught_up,
             other => panic!("{other:?}"),
         }

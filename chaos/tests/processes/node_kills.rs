@@ -101,7 +101,10 @@ fn every_region_returns_all_lines_after_repeated_node_kills() {
     assert_replicas_agree(&runtime, &cluster, &report);
     let first_region_lanes = read_back(&cluster, &regions[0], STREAM, &airports);
     for region in &regions[1..] {
-        assert!(read_back(&cluster, region, STREAM, &airports) == first_region_lanes, "{region} gives other lanes");
+        assert!(
+            read_back(&cluster, region, STREAM, &airports) == first_region_lanes,
+            "{region} gives other lanes"
+        );
     }
 }
 
@@ -142,11 +145,13 @@ fn kill_until_published(cluster: &mut TestCluster, loads: &[LoadGenerator], rng:
         let node = nodes[rng.random_range(0..nodes.len())].clone();
         (region, node)
     };
-    let (mut kills, mut next_kill_at, mut next_victim) = (0, Instant::now() + KILL_INTERVAL, pick_victim(cluster));
+    let (mut kills, mut next_kill_at, mut next_victim) =
+        (0, Instant::now() + KILL_INTERVAL, pick_victim(cluster));
     let mut killed_nodes: Vec<(String, String, Instant)> = Vec::new();
     let mut starting_nodes: Vec<(String, String)> = Vec::new();
     wait_until("everything is published", 3 * TIMEOUT, || {
-        for (region, node, _) in killed_nodes.extract_if(.., |(.., restart_at)| Instant::now() >= *restart_at) {
+        for (region, node, _) in killed_nodes.extract_if(.., |(.., restart_at)| Instant::now() >= *restart_at)
+        {
             cluster.launch(&node);
             starting_nodes.push((region, node));
         }
@@ -162,7 +167,11 @@ fn kill_until_published(cluster: &mut TestCluster, loads: &[LoadGenerator], rng:
             (next_kill_at, next_victim) = (next_kill_at + KILL_INTERVAL, pick_victim(cluster));
         }
         let running_loads = loads.iter().filter(|load| !load.is_finished()).count();
-        if running_loads == 0 { Ok(()) } else { Err(format!("{running_loads} publish, starting: {starting_nodes:?}")) }
+        if running_loads == 0 {
+            Ok(())
+        } else {
+            Err(format!("{running_loads} publish, starting: {starting_nodes:?}"))
+        }
     });
     for (_, node, _) in killed_nodes {
         cluster.launch(&node);
@@ -191,7 +200,8 @@ fn leader_name(cluster: &TestCluster, row: &ShardRow) -> String {
 #[test]
 fn publishing_resumes_after_leader_is_killed_or_paused() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let mut cluster =
+        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     cluster.create_stream(STREAM, 1);
     let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     load.wait_for_ack(&runtime);
@@ -202,7 +212,10 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
     let resume_delay = load.wait_for_ack(&runtime);
     // Another node must lead the shard while the killed leader is down.
     let shard_after = shard_of_partition(&cluster, "us", STREAM, 0);
-    assert!(shard_after.leader != shard_before.leader && shard_after.epoch > shard_before.epoch, "{shard_before:?}, then {shard_after:?}");
+    assert!(
+        shard_after.leader != shard_before.leader && shard_after.epoch > shard_before.epoch,
+        "{shard_before:?}, then {shard_after:?}"
+    );
     print_line(&format!(
         "node_kills: {killed_leader} killed, which led {}: resumed after {resume_delay:.2?}",
         shard_before.name()
@@ -216,7 +229,10 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
     let resume_delay = load.wait_for_ack(&runtime);
     // The node is still paused, so another leader sent that acknowledgement.
     let shard_after = shard_of_partition(&cluster, "us", STREAM, 0);
-    assert!(shard_after.leader != shard_before.leader && shard_after.epoch > shard_before.epoch, "{shard_before:?}, then {shard_after:?}");
+    assert!(
+        shard_after.leader != shard_before.leader && shard_after.epoch > shard_before.epoch,
+        "{shard_before:?}, then {shard_after:?}"
+    );
     while paused_at.elapsed() < PAUSE_DURATION {
         load.wait_for_ack(&runtime);
     }
@@ -268,8 +284,11 @@ fn move_command<'a>(shard: &'a str, from: &'a str, to: &'a str) -> [&'a str; 8] 
 #[test]
 fn rejects_draining_or_removing_last_replica() {
     // Prevent elections, because `assert_rejected` compares epochs.
-    let cluster =
-        TestCluster::start(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: Some(tolerate_long_pauses) });
+    let cluster = TestCluster::start(ClusterSetup {
+        regions: &["us"],
+        wan_rtts: "",
+        edit_settings: Some(tolerate_long_pauses),
+    });
     let _ = cluster.wait_settled_shards("us");
     let node = cluster.node_id("us").to_string();
     assert_rejected(
@@ -312,14 +331,22 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
     let to = spare_node.to_string();
 
     // Commands that name unknown shards, regions or nodes are rejected.
-    assert_rejected(&cluster, &move_command("us/99", "1", "2"), &["us/0 to us/15, not us/99"]);
+    assert_rejected(
+        &cluster,
+        &move_command("us/99", "1", "2"),
+        &["shard us/99 does not exist: region us has shards us/0 to us/15"],
+    );
     assert_rejected(&cluster, &move_command("sa/0", "1", "2"), &["region \"sa\" does not exist"]);
     assert_rejected(&cluster, &move_command("us/0", "99", "2"), &["node 99 does not exist"]);
     assert_rejected(&cluster, &move_command(&name, &member, "99"), &["node 99 is not in this region"]);
     assert_rejected(&cluster, &["node", "drain", "99"], &["node 99 does not exist"]);
     assert_rejected(&cluster, &["node", "remove", "99"], &["node 99 does not exist"]);
     // Moving a replica onto a member, or removing an undrained node, is rejected.
-    assert_rejected(&cluster, &move_command(&name, &member, &other_member), &["has a replica of shard", "already"]);
+    assert_rejected(
+        &cluster,
+        &move_command(&name, &member, &other_member),
+        &["has a replica of shard", "already"],
+    );
     assert_rejected(&cluster, &["node", "remove", &member], &["is still assigned to", "drain it and wait"]);
 
     // A move that is already complete: the target has a replica and the source has none.
@@ -340,7 +367,9 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
         let current = current_row();
         if current.learner == Some(spare_node) { Ok(current) } else { Err(format!("{current:?}")) }
     });
-    let _ = cluster.cli(&move_command(&name, &other_member, &to)).failed_with(&["is already being moved from node"]);
+    let _ = cluster
+        .cli(&move_command(&name, &other_member, &to))
+        .failed_with(&["is already being moved from node"]);
     let current = current_row();
     assert_eq!(
         (&current.members, current.learner, current.version),
@@ -365,7 +394,11 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
         let is_dead = nodes.iter().any(|row| row.node == dead_node && row.live == Some(false));
         let leaderless_shards =
             cluster.shards("us").iter().filter(|row| row.leader.is_none_or(|node| node == dead_node)).count();
-        if is_dead && leaderless_shards == 0 { Ok(()) } else { Err(format!("{leaderless_shards} shards wait, {nodes:?}")) }
+        if is_dead && leaderless_shards == 0 {
+            Ok(())
+        } else {
+            Err(format!("{leaderless_shards} shards wait, {nodes:?}"))
+        }
     });
     assert_rejected(&cluster, &move_command(&name, &to, &member), &["is unreachable", "choose another"]);
     cluster.start_node(&dead_name);
@@ -376,14 +409,21 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
 
 /// Drains two nodes concurrently, of which only one can succeed, and removes that node under load.
 fn remove_node_under_load(cluster: &mut TestCluster, runtime: &Runtime, node_ids: &[u32]) {
-    let preload =
-        LoadGenerator::start(runtime, cluster, "us", STREAM, PRELOAD_COUNT_AND_RATE.1, numbered_events().take(PRELOAD_COUNT_AND_RATE.0));
+    let preload = LoadGenerator::start(
+        runtime,
+        cluster,
+        "us",
+        STREAM,
+        PRELOAD_COUNT_AND_RATE.1,
+        numbered_events().take(PRELOAD_COUNT_AND_RATE.0),
+    );
     let mut acked = preload.finish_all(runtime);
     let mut load = LoadGenerator::start(runtime, cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     load.wait_for_ack(runtime);
     let started = Instant::now();
     let (a, b) = (node_ids[0].to_string(), node_ids[1].to_string());
-    let drain_commands = [cluster.spawn_cli(&["node", "drain", &a]), cluster.spawn_cli(&["node", "drain", &b])];
+    let drain_commands =
+        [cluster.spawn_cli(&["node", "drain", &a]), cluster.spawn_cli(&["node", "drain", &b])];
     let outputs = drain_commands.map(|drain| drain.finish(TIMEOUT));
     let drained_index = match [outputs[0].exit_code, outputs[1].exit_code] {
         [Some(0), Some(_)] => 0,
@@ -394,7 +434,8 @@ fn remove_node_under_load(cluster: &mut TestCluster, runtime: &Runtime, node_ids
     let (node, id) = (node_ids[drained_index], node_ids[drained_index].to_string());
     let _ = cluster.cli(&["node", "drain", &id]).ok();
     wait_until(&format!("node {node} is empty"), TIMEOUT, || {
-        let remaining_shards: Vec<ShardRow> = cluster.shards("us").into_iter().filter(|row| row.involves(node)).collect();
+        let remaining_shards: Vec<ShardRow> =
+            cluster.shards("us").into_iter().filter(|row| row.involves(node)).collect();
         if remaining_shards.is_empty() { Ok(()) } else { Err(format!("{remaining_shards:?}")) }
     });
     for row in cluster.wait_settled_shards("us") {

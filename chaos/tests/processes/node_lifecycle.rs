@@ -78,7 +78,8 @@ fn adds_and_replaces_nodes_under_load() {
     add_node(&mut cluster, &fourth_node, &[]);
     let to = cluster.node_id(&fourth_node);
     let first_node_id = cluster.node_id("us-1");
-    let moved_shards: Vec<String> = cluster.wait_settled_shards("us").iter().take(3).map(ShardRow::name).collect();
+    let moved_shards: Vec<String> =
+        cluster.wait_settled_shards("us").iter().take(3).map(ShardRow::name).collect();
     for shard in &moved_shards {
         let (from, to) = (first_node_id.to_string(), to.to_string());
         let _ = cluster.cli(&["shard", "move", "--shard", shard, "--from", &from, "--to", &to]).ok();
@@ -86,7 +87,8 @@ fn adds_and_replaces_nodes_under_load() {
     wait_until("the replicas are moved", TIMEOUT, || {
         let rows = cluster.shards("us");
         let rows: Vec<_> = rows.into_iter().filter(|row| moved_shards.contains(&row.name())).collect();
-        let all_moved = rows.iter().all(|row| row.members.contains(&to) && !row.involves(first_node_id) && !row.changing);
+        let all_moved =
+            rows.iter().all(|row| row.members.contains(&to) && !row.involves(first_node_id) && !row.changing);
         if all_moved { Ok(()) } else { Err(format!("{rows:?}")) }
     });
     load.wait_for_ack(&runtime);
@@ -193,7 +195,8 @@ fn rejects_invalid_node_additions() {
     let _ = cluster.cli(&["node", "add", "4", "--region", "us"]).failed_with(&["--disk"]);
 
     // A node whose directory was formatted for another cluster is rejected.
-    let original_config = std::fs::read_to_string(cluster.config_path(&fourth_node)).expect("node.toml is readable");
+    let original_config =
+        std::fs::read_to_string(cluster.config_path(&fourth_node)).expect("node.toml is readable");
     cluster.edit_config(&fourth_node, |table| {
         table["cluster"]["uuid"] = "00000000-0000-4000-8000-00000000000c".into();
     });

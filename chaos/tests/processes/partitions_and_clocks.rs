@@ -36,7 +36,11 @@ fn start_cluster(test_name: &str, spec: &ClusterSpec) -> Option<(LiveCluster, Ru
     let (partitions, endpoint) = (PARTITIONS.to_string(), cluster.endpoint(0));
     let create = ["stream", "create", STREAM, "--partitions", &partitions, "--endpoint", &endpoint];
     let create_output = cluster.run_cli(&create).expect("the command runs");
-    assert!(create_output.success && !create_output.text.contains("not yet confirmed"), "{}", create_output.text);
+    assert!(
+        create_output.success && !create_output.text.contains("not yet confirmed"),
+        "{}",
+        create_output.text
+    );
     Some((cluster, client_runtime().expect("a runtime")))
 }
 
@@ -50,7 +54,8 @@ fn group_cursor(group: &v1::Group) -> Cursor {
 
 #[test]
 fn global_group_runs_in_both_regions_until_wan_heals() {
-    let Some((cluster, runtime)) = start_cluster("partitioned_regions_both_consume_until_healed", &two_regions())
+    let Some((cluster, runtime)) =
+        start_cluster("global_group_runs_in_both_regions_until_wan_heals", &two_regions())
     else {
         return;
     };
@@ -158,15 +163,21 @@ fn handle_job(job: &Job) -> impl Future<Output = Result<(), JobError>> + use<> {
 #[test]
 fn clock_jump_expires_no_session_lease_or_delay() {
     let spec = ClusterSpec { fake_clocks: true, ..two_regions() };
-    let Some((mut cluster, runtime)) = start_cluster("clock_jump_expires_no_session_lease_or_delay", &spec) else {
+    let Some((mut cluster, runtime)) = start_cluster("clock_jump_expires_no_session_lease_or_delay", &spec)
+    else {
         return;
     };
     let new_client = |name| GroupClient::connect(&runtime, cluster.endpoints(1), "us", (STREAM, name));
     let (group, queue) = (new_client("billing"), new_client("mails"));
     let (handled_by_group, handled_by_queue) = (HandledLog::default(), HandledLog::default());
-    let members = [group.join(group_options(), &handled_by_group), group.join(group_options(), &handled_by_group)];
-    let _worker =
-        queue.spawn_worker("worker", WorkerOptions::default().lease(LONG_DELAY), &handled_by_queue, handle_job);
+    let members =
+        [group.join(group_options(), &handled_by_group), group.join(group_options(), &handled_by_group)];
+    let _worker = queue.spawn_worker(
+        "worker",
+        WorkerOptions::default().lease(LONG_DELAY),
+        &handled_by_queue,
+        handle_job,
+    );
     let balanced_group = group.wait_for_group("both have their share", |group| {
         group.members.len() == 2 && group.members.iter().all(|member| member.partitions == PARTITIONS / 2)
     });

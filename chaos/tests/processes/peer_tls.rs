@@ -34,7 +34,8 @@ impl Certificates {
     fn new(cluster: &TestCluster) -> Self {
         let authority = Authority::new("example.com", Validity::lasting(365 * DAY)).expect("a CA");
         let certificates = Self { authority, cluster_uuid: cluster_uuid(&cluster.config_path("us-1")) };
-        std::fs::write(cluster.path("ca.crt"), certificates.authority.certificate_and_key().certificate).expect("a file");
+        std::fs::write(cluster.path("ca.crt"), certificates.authority.certificate_and_key().certificate)
+            .expect("a file");
         certificates.revoke(cluster, &[]);
         certificates
     }
@@ -65,7 +66,8 @@ fn metric(cluster: &TestCluster, node: &str, name: &str) -> i64 {
 fn migrates_to_peer_tls_under_load() {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().expect("a runtime");
-    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let mut cluster =
+        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     cluster.create_stream(STREAM, 4);
     let certificates = Certificates::new(&cluster);
     let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());

@@ -27,8 +27,11 @@ fn read_repository_file(name: &str) -> String {
 /// Returns the path of a tool downloaded by `infra/observability/fetch.sh`, or skips the test if it is missing.
 fn find_tool(name: &str, test_name: &str) -> Option<PathBuf> {
     let build_dir = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from);
-    let build_dir = build_dir.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian")));
-    let program = build_dir.map(|build_dir| build_dir.join("prometheus").join(name)).filter(|program| program.is_file());
+    let build_dir =
+        build_dir.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian")));
+    let program = build_dir
+        .map(|build_dir| build_dir.join("prometheus").join(name))
+        .filter(|program| program.is_file());
     if program.is_none() {
         skip(test_name, "there is no Prometheus; fetch it by infra/observability/fetch.sh");
     }
@@ -67,8 +70,10 @@ fn documented_metrics() -> Vec<DocumentedMetric> {
 
 #[test]
 fn every_alert_has_runbook_entry_and_valid_test() {
-    let (rules, tests) =
-        (read_repository_file("infra/observability/alerts.yml"), read_repository_file("infra/observability/alerts.test.yml"));
+    let (rules, tests) = (
+        read_repository_file("infra/observability/alerts.yml"),
+        read_repository_file("infra/observability/alerts.test.yml"),
+    );
     let alerts: Vec<&str> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     let runbook_links: Vec<&str> =
         rules.lines().filter_map(|line| line.trim().strip_prefix("runbook_url: ")).collect();
@@ -212,7 +217,9 @@ fn substitute_variables(query: &str) -> String {
 #[test]
 fn dashboards_use_existing_metrics_and_labels() {
     let test_name = "dashboards_use_existing_metrics_and_labels";
-    let (Some(promtool), Some(server)) = (find_tool("promtool", test_name), find_tool("prometheus", test_name)) else {
+    let (Some(promtool), Some(server)) =
+        (find_tool("promtool", test_name), find_tool("prometheus", test_name))
+    else {
         return;
     };
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -251,8 +258,10 @@ fn monitor_cluster(cluster: &TestCluster, program: &Path) -> Prometheus {
     let dir = cluster.path("prometheus");
     std::fs::create_dir(&dir).expect("the directory can be created");
     let rules = read_repository_file("infra/observability/alerts.yml");
-    let (earlier_rules, rule) = rules.split_once(&format!("alert: {REGION_DOWN_ALERT}\n")).expect("the alert exists");
-    let patched_rules = format!("{earlier_rules}alert: {REGION_DOWN_ALERT}\n{}", rule.replacen("for: 2m", "for: 2s", 1));
+    let (earlier_rules, rule) =
+        rules.split_once(&format!("alert: {REGION_DOWN_ALERT}\n")).expect("the alert exists");
+    let patched_rules =
+        format!("{earlier_rules}alert: {REGION_DOWN_ALERT}\n{}", rule.replacen("for: 2m", "for: 2s", 1));
     std::fs::write(dir.join("alerts.yml"), patched_rules).expect("alerts.yml can be written");
     let names = cluster.node_names();
     let targets: Vec<&str> =
@@ -287,7 +296,10 @@ fn killed_region_raises_alert_until_restarted() {
     let alert = wait_until("the others miss eu", TIMEOUT, || {
         prometheus.firing_alerts()?.pop().ok_or_else(|| "no alert".to_owned())
     });
-    assert_eq!((&alert["labels"]["alertname"], &alert["labels"]["source"]), (&json!(REGION_DOWN_ALERT), &json!("eu")));
+    assert_eq!(
+        (&alert["labels"]["alertname"], &alert["labels"]["source"]),
+        (&json!(REGION_DOWN_ALERT), &json!("eu"))
+    );
 
     cluster.start_node("eu");
     wait_until("eu is reachable again", TIMEOUT, no_alerts);

@@ -76,7 +76,10 @@ fn poison_event_is_dead_lettered_and_others_complete() {
     let start_worker = || {
         let mut command = Command::new(meridian());
         command.args(["queue", "work", STREAM, QUEUE, "--region", "us", "--cluster"]);
-        command.arg(cluster.path("cluster.json")).args(["--", "sh", "-c", POISON_SCRIPT]).arg(&handled_output);
+        command
+            .arg(cluster.path("cluster.json"))
+            .args(["--", "sh", "-c", POISON_SCRIPT])
+            .arg(&handled_output);
         RunningCommand::start(command)
     };
     for tries in 1..=2 {
@@ -111,7 +114,8 @@ fn poison_event_is_dead_lettered_and_others_complete() {
 #[test]
 fn worker_fails_over_only_for_global_queue() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: None });
+    let mut cluster =
+        TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: None });
     cluster.create_stream(STREAM, 2);
     let _ = cluster.cli(&["queue", "create", STREAM, "global", "--scope", "global", "--region", "us"]).ok();
     let endpoints = [cluster.endpoints("us"), cluster.endpoints("eu")].concat();

@@ -38,8 +38,10 @@ fn switch_raft(cluster: &TestCluster, region: &str, path: &str) {
 
 #[test]
 fn data_path_works_without_catalog_quorum() {
-    let mut cluster =
-        TestCluster::start(ClusterSetup { edit_settings: Some(enable_raft_switch), ..ClusterSetup::default() });
+    let mut cluster = TestCluster::start(ClusterSetup {
+        edit_settings: Some(enable_raft_switch),
+        ..ClusterSetup::default()
+    });
     cluster.create_stream(STREAM, 4);
     assert_data_path_works(&cluster, "before", 1500);
 

@@ -60,8 +60,10 @@ fn reachable_regions_see_recreation_before_command_returns() {
 
 #[test]
 fn events_published_to_deleted_stream_are_retained_until_recovered() {
-    let cluster =
-        TestCluster::start(ClusterSetup { edit_settings: Some(enable_raft_switch), ..ClusterSetup::default() });
+    let cluster = TestCluster::start(ClusterSetup {
+        edit_settings: Some(enable_raft_switch),
+        ..ClusterSetup::default()
+    });
     create_stream(&cluster);
     cluster.publish("ap", STREAM, &json_lines("old", 50), &[]);
     assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 50);
@@ -77,10 +79,11 @@ fn events_published_to_deleted_stream_are_retained_until_recovered() {
     assert!(read_values(&cluster, "us").is_empty(), "it is another stream");
     raft("/raft/start");
 
-    let row = wait_until("the events are counted", TIMEOUT, || match &list_deleted_streams(&cluster, "us")[..] {
-        [row] if row["events"] == 100 => Ok(row.clone()),
-        rows => Err(format!("{rows:?}")),
-    });
+    let row =
+        wait_until("the events are counted", TIMEOUT, || match &list_deleted_streams(&cluster, "us")[..] {
+            [row] if row["events"] == 100 => Ok(row.clone()),
+            rows => Err(format!("{rows:?}")),
+        });
     assert_eq!((&row["name"], &row["regions"]["ap"]), (&STREAM.into(), &100.into()));
     wait_until("the region counts them", TIMEOUT, || {
         let (_, text) =

@@ -68,7 +68,8 @@ fn replace_nodes(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<Strin
     for (name, old_node) in new_nodes.iter().zip(lost_nodes) {
         let old_node = cluster.node_id(old_node).to_string();
         let _ = cluster.run_with_config(&["format"], name).ok();
-        let add = |replaced_id: &str| cluster.run_with_config(&["node", "add", "--replaces", replaced_id], name);
+        let add =
+            |replaced_id: &str| cluster.run_with_config(&["node", "add", "--replaces", replaced_id], name);
         let _ = add(&survivor_id).failed_with(&["its disk is not lost"]);
         let _ = add("99").failed_with(&["cannot replace node 99: it is not another node"]);
         let _ = add(&old_node).ok();
@@ -134,7 +135,8 @@ fn wait_replicas_in_sync(cluster: &TestCluster, runtime: &Runtime, region: &str)
 #[test]
 fn restore_recovers_shards_from_last_replica() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 5);
+    let mut cluster =
+        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 5);
     cluster.create_stream(STREAM, PARTITIONS);
     let rows = cluster.wait_settled_shards("us");
     let publisher = runtime.block_on(connect_publisher(&cluster));
@@ -157,7 +159,8 @@ fn restore_recovers_shards_from_last_replica() {
     wait_replicas_in_sync(&cluster, &runtime, "us");
 
     let lost_nodes = [rows[0].members[0], rows[0].members[1]];
-    let affected_shards = rows.iter().filter(|row| lost_nodes.iter().all(|node| row.members.contains(node))).count();
+    let affected_shards =
+        rows.iter().filter(|row| lost_nodes.iter().all(|node| row.members.contains(node))).count();
     let lost_names = lost_nodes.map(|id| cluster.node_name(id));
     for name in &lost_names {
         cluster.kill9(name);
@@ -165,11 +168,15 @@ fn restore_recovers_shards_from_last_replica() {
     for old_node in lost_nodes {
         let new_nodes = cluster.prepare_node("us");
         let _ = cluster.run_with_config(&["format"], &new_nodes).ok();
-        let _ = cluster.run_with_config(&["node", "add", "--replaces", &old_node.to_string()], &new_nodes).ok();
+        let _ =
+            cluster.run_with_config(&["node", "add", "--replaces", &old_node.to_string()], &new_nodes).ok();
         cluster.launch(&new_nodes);
     }
-    let survivor =
-        cluster.nodes_of("us").into_iter().find(|name| !lost_names.contains(name)).expect("three nodes remain");
+    let survivor = cluster
+        .nodes_of("us")
+        .into_iter()
+        .find(|name| !lost_names.contains(name))
+        .expect("three nodes remain");
     wait_until("the region is restored", TIMEOUT, || match incarnation(&cluster, &runtime, &survivor) {
         Some(2) => Ok(()),
         other => Err(format!("{other:?}")),
@@ -183,13 +190,21 @@ fn restore_recovers_shards_from_last_replica() {
     assert_latest_on_all_nodes(&cluster, &runtime, &live_nodes, 2 * EVENTS_BEFORE_LOSS);
     let stored_counts = count_values(&cluster, "us");
     for number in 0..2 * EVENTS_BEFORE_LOSS {
-        assert_eq!(stored_counts.get(&number.to_string()), Some(&1), "{number}, of {} that are read", stored_counts.len());
+        assert_eq!(
+            stored_counts.get(&number.to_string()),
+            Some(&1),
+            "{number}, of {} that are read",
+            stored_counts.len()
+        );
     }
     let mut last_of_key = BTreeMap::new();
     consume(&cluster, "us", STREAM, TIMEOUT, |row| {
         let number: usize = row.value.parse().expect("a number");
         let previous_number = last_of_key.insert(number % 64, number);
-        assert!(previous_number < Some(number), "event {number} came after event {previous_number:?} of its key");
+        assert!(
+            previous_number < Some(number),
+            "event {number} came after event {previous_number:?} of its key"
+        );
     });
     print_line(&format!("restored: {affected_shards} of {} shards had lost their majority", rows.len()));
 }
@@ -231,7 +246,8 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
             for number in first_number..first_number + count {
                 let value = number.to_string();
                 let event = Event::new(value.clone()).with_key(format!("k{}", number % 64));
-                deliveries.push((value, publisher.send(event).await.expect("the publisher accepts the event")));
+                deliveries
+                    .push((value, publisher.send(event).await.expect("the publisher accepts the event")));
             }
             deliveries
         })
@@ -267,7 +283,10 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
         cluster.wait_ready(name);
     }
     acks.extend(await_acks(pending_deliveries));
-    acks.extend(await_acks(send(EVENTS_BEFORE_LOSS + EVENTS_IN_FLIGHT + EVENTS_DURING_OUTAGE, EVENTS_BEFORE_LOSS)));
+    acks.extend(await_acks(send(
+        EVENTS_BEFORE_LOSS + EVENTS_IN_FLIGHT + EVENTS_DURING_OUTAGE,
+        EVENTS_BEFORE_LOSS,
+    )));
 
     // A node whose disk was declared lost is rejected, along with its data.
     cluster.launch("us-1");
@@ -278,7 +297,8 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
 
     let report = cluster.wait_converged(STREAM, TIMEOUT);
     assert!(report.lanes.iter().all(|lane| lane.agree), "{report:#?}");
-    let (old_incarnation_values, new_incarnation_values) = (values_acked_in(&acks, 1), values_acked_in(&acks, 2));
+    let (old_incarnation_values, new_incarnation_values) =
+        (values_acked_in(&acks, 1), values_acked_in(&acks, 2));
     let (eu, us) = (count_values(&cluster, "eu"), count_values(&cluster, "us"));
     assert_eq!(eu, us, "both regions give back the same");
     let live_nodes: Vec<String> = new_nodes.iter().cloned().chain(["us-3".to_owned()]).collect();
@@ -291,7 +311,8 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
         assert!(eu.contains_key(&number.to_string()), "{number} was mirrored before");
     }
     assert!(
-        new_incarnation_values.len() >= EVENTS_BEFORE_LOSS && old_incarnation_values.len() >= EVENTS_BEFORE_LOSS,
+        new_incarnation_values.len() >= EVENTS_BEFORE_LOSS
+            && old_incarnation_values.len() >= EVENTS_BEFORE_LOSS,
         "{} of the old, {} of the new",
         old_incarnation_values.len(),
         new_incarnation_values.len()

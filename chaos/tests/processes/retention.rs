@@ -46,8 +46,10 @@ fn has_secret(dir: &Path) -> bool {
 
 #[test]
 fn expired_events_leave_all_disks_and_returning_node_skips_them() {
-    let mut cluster =
-        TestCluster::start(ClusterSetup { edit_settings: Some(enable_fast_retention), ..ClusterSetup::default() });
+    let mut cluster = TestCluster::start(ClusterSetup {
+        edit_settings: Some(enable_fast_retention),
+        ..ClusterSetup::default()
+    });
     let create =
         ["stream", "create", STREAM, "--partitions", "2", "--retention-bytes", "20KiB", "--region", "us"];
     let _ = cluster.cli(&create).ok();

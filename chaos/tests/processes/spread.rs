@@ -111,12 +111,16 @@ fn spread_shards_are_mirrored_without_reconnects() {
     let acked: Vec<AckedEvent> = loads.into_iter().flat_map(|load| load.finish_all(&runtime)).collect();
     wait_mirrored(&runtime, &cluster, acked.len() as u64);
     let interruptions_after: Vec<_> = nodes.iter().map(|node| link_interruptions(&cluster, node)).collect();
-    assert_eq!(interruptions_before, interruptions_after, "(lost, stalls) of the links of {nodes:?}: nobody turned to another node");
+    assert_eq!(
+        interruptions_before, interruptions_after,
+        "(lost, stalls) of the links of {nodes:?}: nobody turned to another node"
+    );
 
     // Kill and restart a node with the only replica of some shards, under load.
     let victim = cluster.node_name(*leader_ids.last().expect("there is a leader"));
-    let mut loads = ["us", "eu"]
-        .map(|region| LoadGenerator::start(&runtime, &cluster, region, STREAM, EVENTS_PER_SEC, numbered_events()));
+    let mut loads = ["us", "eu"].map(|region| {
+        LoadGenerator::start(&runtime, &cluster, region, STREAM, EVENTS_PER_SEC, numbered_events())
+    });
     for load in &mut loads {
         load.wait_for_ack(&runtime);
     }

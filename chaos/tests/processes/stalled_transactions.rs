@@ -36,8 +36,10 @@ fn start_with_open_transaction(nodes: u32) -> (TestCluster, Transaction) {
 }
 
 fn start_regions(regions: &'static [&'static str], nodes: u32) -> (TestCluster, Transaction) {
-    let cluster =
-        TestCluster::start_with(ClusterSetup { regions, wan_rtts: "", edit_settings: Some(listen_for_kafka) }, nodes);
+    let cluster = TestCluster::start_with(
+        ClusterSetup { regions, wan_rtts: "", edit_settings: Some(listen_for_kafka) },
+        nodes,
+    );
     cluster.create_stream(OTHER_STREAM, 1);
     cluster.create_stream(STREAM, 1);
     let transaction = Transaction::begin(&kafka_address(&cluster, "us"), STREAM);
@@ -124,9 +126,11 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
     let kafka_listener = kafka_address(&cluster, "eu");
     assert_eq!(fetch_committed_view(&kafka_listener, "us.orders"), (0, 0));
     wait_until("a worker sees the stall", TIMEOUT, || check_worker_sees_stall(&cluster));
-    wait_until("a Kafka consumer sees the stall", TIMEOUT, || match fetch_error(&kafka_listener, "us.orders", 0) {
-        UNKNOWN_SERVER_ERROR => Ok(()),
-        code => Err(format!("error {code}")),
+    wait_until("a Kafka consumer sees the stall", TIMEOUT, || {
+        match fetch_error(&kafka_listener, "us.orders", 0) {
+            UNKNOWN_SERVER_ERROR => Ok(()),
+            code => Err(format!("error {code}")),
+        }
     });
     assert_eq!(fetch_error(&kafka_listener, "us.orders", 0), 0, "the stall is reported only once");
     cluster.publish("eu", OTHER_STREAM, &NON_TRANSACTIONAL_EVENTS.map(str::to_owned), &["--text"]);
@@ -134,7 +138,10 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
     let backup_dir = backups.path().to_str().expect("UTF-8");
     let backup_args = ["backup", "create", backup_dir, "--region", "eu", "--json"];
     let partial_backup = cluster.cli(&backup_args);
-    assert!(partial_backup.exit_code == Some(1) && partial_backup.stderr.contains("offsets 0 to 3"), "{partial_backup:?}");
+    assert!(
+        partial_backup.exit_code == Some(1) && partial_backup.stderr.contains("offsets 0 to 3"),
+        "{partial_backup:?}"
+    );
     assert_eq!(partial_backup.json::<Value>()["events"], 3, "the other stream is backed up");
 
     assert_eq!(cluster.cli(&[&skip_args[..], &["--dry-run"]].concat()).ok().json::<Vec<Value>>().len(), 1);
@@ -153,7 +160,8 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
     assert_gauge(&cluster, "stalled_transactions", 0);
     assert_gap_and_plain_events(&consume(&cluster, &["--until-caught-up"]));
     assert_gap_and_plain_events(&consume(&cluster, &["--until-caught-up", "--latest-by-key"]));
-    let missing_from_backup = |cluster: &TestCluster| cluster.cli(&backup_args).ok().json::<Value>()["lacking"].to_string();
+    let missing_from_backup =
+        |cluster: &TestCluster| cluster.cli(&backup_args).ok().json::<Value>()["lacking"].to_string();
     assert!(missing_from_backup(&cluster).contains("offsets 0 to 0"));
     assert_eq!(missing_from_backup(&cluster), "[]", "the outcome is still unknown");
 
@@ -203,7 +211,10 @@ fn automatic_skip_applies_to_all_nodes_and_abort_clears_it() {
     transaction.end(false);
     wait_for_states(&cluster, &[]);
     let output = consume(&cluster, &["--limit", "3"]);
-    assert!(stdout_lines(&output) == NON_TRANSACTIONAL_EVENTS && !output.stderr.contains("offsets"), "{output:?}");
+    assert!(
+        stdout_lines(&output) == NON_TRANSACTIONAL_EVENTS && !output.stderr.contains("offsets"),
+        "{output:?}"
+    );
 }
 
 #[test]

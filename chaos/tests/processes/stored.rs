@@ -75,7 +75,11 @@ fn force_file_settling(cluster: &TestCluster, stream: &str) {
     for (region, settled_before) in regions.iter().zip(settled_before) {
         wait_until(&format!("{region} settles a file"), TIMEOUT, || {
             let settled_count = settled_file_count(cluster, region);
-            if settled_count > settled_before { Ok(()) } else { Err(format!("{settled_count} files are settled")) }
+            if settled_count > settled_before {
+                Ok(())
+            } else {
+                Err(format!("{settled_count} files are settled"))
+            }
         });
         wait_until(&format!("{region} drops events"), TIMEOUT, || {
             let events = consume(cluster, region, stream, "start").len();
@@ -133,7 +137,11 @@ async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
         match response.result {
             Some(BatchOutcome::Published(published)) => {
                 let offset = published.first.expect("a place").offset;
-                assert_eq!((published.duplicate, offset), (true, stored_batch.base_offset), "{stored_batch:?}");
+                assert_eq!(
+                    (published.duplicate, offset),
+                    (true, stored_batch.base_offset),
+                    "{stored_batch:?}"
+                );
             }
             other => panic!("{other:?}"),
         }
@@ -258,10 +266,17 @@ fn check_events_and_continue(cluster: &mut TestCluster) -> String {
     for (stream, recorded_events) in STREAMS.into_iter().zip(&recorded_events) {
         assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, recorded_events.len() as u64);
         // Avoid `assert_eq`, which would print every event.
-        assert!(consume(cluster, "eu", stream, "start") == *recorded_events, "other events are read in {stream}");
-        let mut remaining_events = consume(cluster, "ap", stream, read_recorded(format!("{stream}.cursor")).trim());
+        assert!(
+            consume(cluster, "eu", stream, "start") == *recorded_events,
+            "other events are read in {stream}"
+        );
+        let mut remaining_events =
+            consume(cluster, "ap", stream, read_recorded(format!("{stream}.cursor")).trim());
         remaining_events.append(&mut parse_event_lines(&read_recorded(format!("{stream}.first"))));
-        assert!(remaining_events == *recorded_events, "a cursor of the release resumes at another position in {stream}");
+        assert!(
+            remaining_events == *recorded_events,
+            "a cursor of the release resumes at another position in {stream}"
+        );
     }
     let _ = cluster.cli(&["stream", "get", "gone"]).failed_with(&["STREAM_NOT_FOUND"]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -281,10 +296,15 @@ fn check_events_and_continue(cluster: &mut TestCluster) -> String {
     cluster.terminate("ap");
     start_all(cluster);
     assert_eq!(cluster.wait_converged("orders", TIMEOUT).events, recorded_events[0].len() as u64 + 2);
-    assert!(consume(cluster, "us", "orders", "start").is_superset(&recorded_events[0]), "a restart loses events");
+    assert!(
+        consume(cluster, "us", "orders", "start").is_superset(&recorded_events[0]),
+        "a restart loses events"
+    );
     let remaining_events = consume(cluster, "us", "large", "start");
     assert!(
-        !remaining_events.is_empty() && remaining_events.len() < recorded_events[2].len() && remaining_events.is_subset(&recorded_events[2]),
+        !remaining_events.is_empty()
+            && remaining_events.len() < recorded_events[2].len()
+            && remaining_events.is_subset(&recorded_events[2]),
         "{} are kept",
         remaining_events.len()
     );
@@ -306,7 +326,10 @@ fn data_of_release_0_1_0_opens_and_keeps_working() {
     wait_for_index_format(&cluster, 4);
     cluster.kill9("eu");
     cluster.start_node("eu");
-    assert!(consume(&cluster, "eu", "orders", "start") == events_before, "a transaction changes what was there");
+    assert!(
+        consume(&cluster, "eu", "orders", "start") == events_before,
+        "a transaction changes what was there"
+    );
 }
 
 #[test]
@@ -356,7 +379,11 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     wait_until("us knows the node", TIMEOUT, || {
         // The skip must fail although nothing is stalled, because the older node could hide a stalled transaction.
         let result = run_as_owner("transaction skip orders --region us");
-        if result.exit_code != Some(0) && result.stderr.contains("node 99") { Ok(()) } else { Err(result.stderr) }
+        if result.exit_code != Some(0) && result.stderr.contains("node 99") {
+            Ok(())
+        } else {
+            Err(result.stderr)
+        }
     });
 
     // Only an update that changes a group's scope needs feature level 13.
@@ -366,7 +393,8 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     // A create whose deletion protection is rejected leaves no new group behind and keeps existing ones.
     for create in ["group create orders guarded", "queue create orders guarded", "group create orders local"]
     {
-        let _ = run_as_owner(&format!("{create} --deletion-protection --region us")).failed_with(&["node 99"]);
+        let _ =
+            run_as_owner(&format!("{create} --deletion-protection --region us")).failed_with(&["node 99"]);
         let _ = run_as_owner("group describe orders guarded --region us").failed_with(&["GROUP_NOT_FOUND"]);
     }
     let _ = run_as_owner("group describe orders local --region us").ok();

@@ -99,7 +99,9 @@ fn reachable_from<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
 pub fn check_cycles(cycles: &[Cycle], known_cyclic_modules: &[&str]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for cycle in cycles {
-        if let Some(newly_cyclic_module) = cycle.modules.iter().find(|module| !known_cyclic_modules.contains(&module.as_str())) {
+        if let Some(newly_cyclic_module) =
+            cycle.modules.iter().find(|module| !known_cyclic_modules.contains(&module.as_str()))
+        {
             let message = format!(
                 "is in an import cycle; move the shared code into a lower module:\n    {}",
                 cycle.imports.join("\n    ")
@@ -139,7 +141,11 @@ mod tests {
         }
         let three_module_cycle =
             [root, ("a.rs", "use crate::b::B;"), ("b.rs", "use crate::C;"), ("c.rs", "use crate::a::A;")];
-        assert_eq!(cycles_in(&three_module_cycle), [["x/a", "x/b", "x/c"]], "re-exports from the root count too");
+        assert_eq!(
+            cycles_in(&three_module_cycle),
+            [["x/a", "x/b", "x/c"]],
+            "re-exports from the root count too"
+        );
     }
 
     #[test]

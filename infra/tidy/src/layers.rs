@@ -14,7 +14,8 @@ pub struct LayerRule {
     pub forbidden_libraries: &'static [&'static str],
 }
 
-const ASYNC_AND_NETWORK_LIBRARIES: [&str; 6] = ["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower"];
+const ASYNC_AND_NETWORK_LIBRARIES: [&str; 6] =
+    ["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower"];
 
 /// Libraries forbidden in crates that contain only pure logic.
 const FORBIDDEN_IN_PURE_CRATES: &[&str] =
@@ -334,7 +335,11 @@ pub const LAYER_RULES: &[LayerRule] = &[
         ],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
-    LayerRule { name: "meridian-wan", may_import: &[], forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"] },
+    LayerRule {
+        name: "meridian-wan",
+        may_import: &[],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
+    },
     LayerRule {
         name: "meridian-terminal",
         may_import: &["meridian-files", "meridian-sdk", "meridian-tls", "meridian-types"],
@@ -575,7 +580,11 @@ mod tests {
         for rule in LAYER_RULES {
             for name in rule.may_import {
                 let dependency_rule = LAYER_RULES.iter().find(|other| other.name == *name).expect(name);
-                assert!(!dependency_rule.may_import.contains(&rule.name), "{} and {name} import each other", rule.name);
+                assert!(
+                    !dependency_rule.may_import.contains(&rule.name),
+                    "{} and {name} import each other",
+                    rule.name
+                );
             }
         }
     }

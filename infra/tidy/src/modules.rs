@@ -59,7 +59,10 @@ impl ModuleTree {
     pub fn imports(&self) -> BTreeSet<(&ModulePath, &ModulePath)> {
         let mut imports = BTreeSet::new();
         for (from, module) in &self.0 {
-            let used = module.path_references.iter().filter_map(|used| self.defining_module(&self.resolve_path(used)?, 0));
+            let used = module
+                .path_references
+                .iter()
+                .filter_map(|used| self.defining_module(&self.resolve_path(used)?, 0));
             imports.extend(
                 used.filter(|to| !from.starts_with(to) && !to.starts_with(from)).map(|to| (from, to)),
             );
@@ -77,7 +80,9 @@ impl ModuleTree {
         let mut path = import.scope.clone();
         let mut segments = &import.segments[..];
         match segments.split_first()? {
-            (first_segment, remaining_segments) if first_segment == "crate" => (path, segments) = (ModulePath::new(), remaining_segments),
+            (first_segment, remaining_segments) if first_segment == "crate" => {
+                (path, segments) = (ModulePath::new(), remaining_segments)
+            }
             (first_segment, remaining_segments) if first_segment == "self" => segments = remaining_segments,
             (first_segment, _) if first_segment == "super" => {}
             (first_segment, _) => {
@@ -98,12 +103,15 @@ impl ModuleTree {
     /// Returns the module that defines the item at `path`, following re-exports.
     fn defining_module(&self, path: &[String], depth: usize) -> Option<&ModulePath> {
         const MAX_REEXPORT_DEPTH: usize = 8;
-        let longest_prefix = (0..=path.len()).rev().find_map(|token_count| self.0.get_key_value(&path[..token_count]));
+        let longest_prefix =
+            (0..=path.len()).rev().find_map(|token_count| self.0.get_key_value(&path[..token_count]));
         let (module_path, module) = longest_prefix?;
-        let reexport_source = path.get(module_path.len()).filter(|_| depth < MAX_REEXPORT_DEPTH).and_then(|name| {
-            let export = module.path_references.iter().find(|export| export.exported_as.as_ref() == Some(name))?;
-            self.defining_module(&self.resolve_path(export)?, depth + 1)
-        });
+        let reexport_source =
+            path.get(module_path.len()).filter(|_| depth < MAX_REEXPORT_DEPTH).and_then(|name| {
+                let export =
+                    module.path_references.iter().find(|export| export.exported_as.as_ref() == Some(name))?;
+                self.defining_module(&self.resolve_path(export)?, depth + 1)
+            });
         Some(reexport_source.unwrap_or(module_path))
     }
 }
@@ -136,14 +144,19 @@ impl Module {
                     }
                 }
                 TokenTree::Ident(ident) if ident == "use" => {
-                    let is_exported =
-                        tokens[..token_index - 1].iter().rev().take(2).any(|token| token.to_string() == "pub");
+                    let is_exported = tokens[..token_index - 1]
+                        .iter()
+                        .rev()
+                        .take(2)
+                        .any(|token| token.to_string() == "pub");
                     let (imported_paths, token_count) = expand_use_tree(&tokens[token_index..], &[]);
                     token_index += token_count;
-                    self.path_references.extend(imported_paths.into_iter().map(|(segments, name)| PathReference {
-                        scope: scope.clone(),
-                        segments,
-                        exported_as: is_exported.then_some(name),
+                    self.path_references.extend(imported_paths.into_iter().map(|(segments, name)| {
+                        PathReference {
+                            scope: scope.clone(),
+                            segments,
+                            exported_as: is_exported.then_some(name),
+                        }
                     }));
                 }
                 TokenTree::Ident(ident)

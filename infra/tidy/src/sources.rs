@@ -159,7 +159,8 @@ mod tests {
             let text = format!("//! A.\ntracing::{line}\n");
             check_source("services/x/src/a.rs", &text).len()
         };
-        for rejected_call in [r#"info!(?limit, "x");"#, "warn!(\n    error,\n    set = ?a.b,\n    \"x\"\n);"] {
+        for rejected_call in [r#"info!(?limit, "x");"#, "warn!(\n    error,\n    set = ?a.b,\n    \"x\"\n);"]
+        {
             assert_eq!(violation_count(rejected_call), 1, "{rejected_call}");
         }
         for accepted_call in [r#"error!(%error, limit = f()?, "really?no");"#, r#"debug!(?limit, "x");"#] {
@@ -181,6 +182,9 @@ mod tests {
         assert_eq!(check_source("services/x/src/a.rs", "fn a() {}\n").len(), 1);
         let oversized_source = format!("//! Long.\n{}", "fn a() {}\n".repeat(900));
         assert_eq!(check_source("services/x/src/a.rs", &oversized_source).len(), 1);
-        assert_eq!(check_source("services/x/src/a.rs", &format!("{oversized_source}// Long because of X.\n")).len(), 0);
+        assert_eq!(
+            check_source("services/x/src/a.rs", &format!("{oversized_source}// Long because of X.\n")).len(),
+            0
+        );
     }
 }

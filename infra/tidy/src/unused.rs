@@ -42,7 +42,9 @@ pub fn check_unused(
                 _ if used_in_src.contains(&name) => continue,
                 Some(_) if used_in_tests.contains(&name) => continue,
                 Some(_) => "is unused: remove it from [dev-dependencies]",
-                None if used_in_tests.contains(&name) => "is used only by tests: move it to [dev-dependencies]",
+                None if used_in_tests.contains(&name) => {
+                    "is used only by tests: move it to [dev-dependencies]"
+                }
                 None => {
                     "is unused: remove it from [dependencies] (if generated code uses it, list it in infra/tidy/src/unused.rs)"
                 }
@@ -77,7 +79,8 @@ fn path_roots(
 ) -> Result<BTreeSet<String>, String> {
     let (mut roots, mut visited_files) = (BTreeSet::new(), BTreeSet::new());
     while let Some(prefix) = prefixes.pop() {
-        for (file, text) in sources.iter().filter(|(file, _)| file.starts_with(&prefix) && visited_files.insert(*file))
+        for (file, text) in
+            sources.iter().filter(|(file, _)| file.starts_with(&prefix) && visited_files.insert(*file))
         {
             let tokens: TokenStream = text.parse().map_err(|error| format!("{file}: {error}"))?;
             let mut included_paths = Vec::new();
@@ -142,7 +145,8 @@ mod tests {
     fn violations_text(kind: Option<&str>, files: &[(&str, &str)]) -> String {
         let sources: BTreeMap<_, _> =
             files.iter().map(|(file, text)| (file.to_string(), text.to_string())).collect();
-        let violations = check_unused(&Manifest::with_one_dependency("a", "tokio-util", kind), &sources).unwrap();
+        let violations =
+            check_unused(&Manifest::with_one_dependency("a", "tokio-util", kind), &sources).unwrap();
         violations.iter().map(Violation::to_string).collect()
     }
 
@@ -195,8 +199,9 @@ mod tests {
 
     #[test]
     fn dependency_of_only_workspace_hack_is_unused() {
-        let unused =
-            |package| check_workspace_dependencies(&Manifest::with_one_dependency(package, "tokio", None), &["tokio"]);
+        let unused = |package| {
+            check_workspace_dependencies(&Manifest::with_one_dependency(package, "tokio", None), &["tokio"])
+        };
         assert_eq!(unused("a").len(), 0);
         assert_eq!(unused(HACK).len(), 1);
     }

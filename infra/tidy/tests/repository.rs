@@ -24,8 +24,12 @@ fn assert_no_violations(violations: &[Violation]) {
 /// Runs Cargo with the space-separated `arguments`, followed by `extra_arguments`, and returns its output.
 fn run_cargo(arguments: &str, extra_arguments: &[&str]) -> String {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-    let output =
-        Command::new(cargo).args(arguments.split(' ')).args(extra_arguments).current_dir(repository_root()).output().unwrap();
+    let output = Command::new(cargo)
+        .args(arguments.split(' '))
+        .args(extra_arguments)
+        .current_dir(repository_root())
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
@@ -41,7 +45,8 @@ fn load_manifest() -> Manifest {
 #[test]
 fn dependencies_are_used() {
     let manifest = load_manifest();
-    let workspace: toml::Table = std::fs::read_to_string(repository_root().join("Cargo.toml")).unwrap().parse().unwrap();
+    let workspace: toml::Table =
+        std::fs::read_to_string(repository_root().join("Cargo.toml")).unwrap().parse().unwrap();
     let dependency_names: Vec<&str> =
         workspace["workspace"]["dependencies"].as_table().unwrap().keys().map(String::as_str).collect();
     let mut violations = check_unused(&manifest, &read_all_sources()).unwrap();
@@ -129,12 +134,16 @@ fn crates_and_types_stay_within_their_size_limits() {
 #[test]
 fn every_pure_core_path_exists() {
     for core in PURE_CORES {
-        assert!(repository_root().join(core).is_dir() || repository_root().join(format!("{core}.rs")).is_file(), "{core}");
+        assert!(
+            repository_root().join(core).is_dir() || repository_root().join(format!("{core}.rs")).is_file(),
+            "{core}"
+        );
     }
 }
 
 #[test]
 fn modules_have_no_new_cycles() {
-    let cycles: Vec<_> = sources_by_crate().iter().flat_map(|(dir, files)| find_cycles(dir, files).unwrap()).collect();
+    let cycles: Vec<_> =
+        sources_by_crate().iter().flat_map(|(dir, files)| find_cycles(dir, files).unwrap()).collect();
     assert_no_violations(&check_cycles(&cycles, KNOWN_CYCLES));
 }

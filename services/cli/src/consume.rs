@@ -140,8 +140,13 @@ pub async fn run(args: Args) -> Outcome {
     let mut printer = EventPrinter::new(client.clone(), args.with_metadata).await?;
     let signals = Signals::listen()?;
     let stalled_transactions = consumer.stalled_transactions();
-    let read_future =
-        Box::pin(read_and_print(&args, end_cursor.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
+    let read_future = Box::pin(read_and_print(
+        &args,
+        end_cursor.as_ref().map(EndOffsets::new),
+        &mut consumer,
+        &mut printer,
+        &signals,
+    ));
     let result = open_transactions::with_reporting(
         &client,
         &args.stream,
@@ -216,7 +221,9 @@ fn cursor_mismatch_advice(cursor: &Cursor, name: &str, streams: &[Stream]) -> Op
     }
     let cursor_stream_name = streams.iter().find(|stream| stream.id == cursor.stream.0).and_then(name_of);
     let explanation = match cursor_stream_name {
-        Some(cursor_stream_name) => format!("belongs to stream {cursor_stream_name} and is valid only for that stream"),
+        Some(cursor_stream_name) => {
+            format!("belongs to stream {cursor_stream_name} and is valid only for that stream")
+        }
         None => format!(
             "belongs to a deleted stream (id {}). Stream {name} has id {} and may have been recreated",
             cursor.stream, requested_stream.id
@@ -280,7 +287,9 @@ async fn read_and_print(
             // to finish it.
             Item::Mark(mark) => {
                 if let Some(end_offsets) = &mut end_offsets {
-                    mark.cursor.lanes().for_each(|(lane, next_offset)| end_offsets.advance(lane, next_offset));
+                    mark.cursor
+                        .lanes()
+                        .for_each(|(lane, next_offset)| end_offsets.advance(lane, next_offset));
                 }
             }
         }
@@ -401,8 +410,14 @@ mod tests {
         assert_eq!(parse_start_position("end"), Ok(StartFrom::End));
         assert_eq!(parse_start_position("1357034400"), Ok(StartFrom::Time(Timestamp(1_357_034_400_000))));
         assert_eq!(parse_start_position("1357034400000"), Ok(StartFrom::Time(Timestamp(1_357_034_400_000))));
-        assert_eq!(parse_start_position("2013-01-01T10:00:00Z"), Ok(StartFrom::Time(Timestamp(1_357_034_400_000))));
-        assert_eq!(parse_start_position("2013-01-01T05:00:00-05:00"), parse_start_position("2013-01-01T10:00:00Z"));
+        assert_eq!(
+            parse_start_position("2013-01-01T10:00:00Z"),
+            Ok(StartFrom::Time(Timestamp(1_357_034_400_000)))
+        );
+        assert_eq!(
+            parse_start_position("2013-01-01T05:00:00-05:00"),
+            parse_start_position("2013-01-01T10:00:00Z")
+        );
         let mut cursor = Cursor::start(StreamId(7));
         cursor.set(Origin::first(RegionId(1)), Partition(2), Offset(3));
         assert_eq!(parse_start_position(&cursor.to_string()), Ok(StartFrom::Cursor(cursor.clone())));

@@ -147,8 +147,9 @@ fn context_from_options(options: ConnectionOptions, base_context: Context) -> Re
              --cluster DIR/cluster.json",
         ));
     }
-    let files =
-        Credentials::from(CredentialFiles::from(options.credentials)).or(base_context.credentials.into()).files;
+    let files = Credentials::from(CredentialFiles::from(options.credentials))
+        .or(base_context.credentials.into())
+        .files;
     let credentials = CredentialFiles {
         tls_ca: to_absolute_path(files.tls_ca)?,
         tls_cert: to_absolute_path(files.tls_cert)?,

@@ -133,7 +133,9 @@ pub async fn recover(args: Recover) -> Outcome {
     let destination_stream = args.into.as_ref().unwrap_or(&name);
     let mut progress = RecoveryProgress::new(&deletion.strays)?;
     let options = PublisherOptions { progress_timeout: args.timeout, ..PublisherOptions::default() };
-    let publisher = suggest::for_stream(&admin, destination_stream, client.publisher(destination_stream, options).await).await?;
+    let publisher =
+        suggest::for_stream(&admin, destination_stream, client.publisher(destination_stream, options).await)
+            .await?;
     let options = ConsumerOptions { timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer_of_deleted(&name, id, options)?;
     let mut republished_count = 0;
@@ -170,7 +172,10 @@ pub async fn recover(args: Recover) -> Outcome {
         }
     }
     checkpoint(&admin, id, &publisher, &mut progress).await?;
-    eprintln!("recovered {} of deleted stream {name} (id {id}) into stream {destination_stream}", human::events(republished_count));
+    eprintln!(
+        "recovered {} of deleted stream {name} (id {id}) into stream {destination_stream}",
+        human::events(republished_count)
+    );
     Ok(Exit::Ok)
 }
 

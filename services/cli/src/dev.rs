@@ -114,7 +114,8 @@ pub async fn run(args: Args) -> Outcome {
 
 /// Updates the catalog of a cluster that previously ran without TLS and still lists `http://` node addresses.
 async fn update_node_addresses(cluster: &LocalCluster) -> Result<(), Failure> {
-    let admin = Target::from_cluster_file(cluster.cluster_file_path()).any_region_client(STARTUP_TIMEOUT)?.admin();
+    let admin =
+        Target::from_cluster_file(cluster.cluster_file_path()).any_region_client(STARTUP_TIMEOUT)?.admin();
     let catalog_nodes = admin.topology().await?.nodes;
     for node in cluster.cluster_file().regions.iter().flat_map(|region| &region.nodes) {
         if catalog_nodes.iter().any(|row| row.id == node.id.0 && row.endpoint != node.endpoint) {

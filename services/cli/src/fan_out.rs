@@ -97,8 +97,11 @@ mod tests {
         let requests = [respond_after(30, Err(())), respond_after(3, Ok(1)), respond_after(4, Ok(2))];
         let results = collect_responses(requests.into_iter(), STRAGGLER_TIMEOUT).await;
         assert_eq!((results, start.elapsed().as_secs()), (vec![None, Some(Ok(1)), Some(Ok(2))], 5));
-        let results =
-            collect_responses([respond_after(3, Err(())), respond_after(9, Ok(1))].into_iter(), STRAGGLER_TIMEOUT).await;
+        let results = collect_responses(
+            [respond_after(3, Err(())), respond_after(9, Ok(1))].into_iter(),
+            STRAGGLER_TIMEOUT,
+        )
+        .await;
         assert_eq!(results, [Some(Err(())), Some(Ok(1))], "an error does not count as a response");
     }
 }

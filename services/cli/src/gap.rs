@@ -128,12 +128,12 @@ pub async fn run(command: Command) -> Outcome {
 fn render_page(rows: &[GapRow]) -> output::Page {
     let mut page = output::Page::default();
     let mut add_row = |region: &str,
-                    stream: &str,
-                    partition: &str,
-                    origin: &str,
-                    offsets: &str,
-                    since: &str,
-                    reason: &str| {
+                       stream: &str,
+                       partition: &str,
+                       origin: &str,
+                       offsets: &str,
+                       since: &str,
+                       reason: &str| {
         page.line(format_args!(
             "{region:<10} {stream:<24} {partition:>9}  {origin:<10} {offsets:>25}  {since:<20}  {reason}"
         ));
@@ -168,7 +168,8 @@ mod tests {
         };
         let recoverable_gap = RegionGap { held_by: vec!["ap".into()], ..gap(7, 8, &["ap"], true) };
         let dropped_on_full_disk = RegionGap { dropped_early: true, ..gap(0, 7, &[], false) };
-        let rows = [gap(1_000, 23_292, &[], true), gap(7, 8, &["ap"], false), recoverable_gap, dropped_on_full_disk];
+        let rows =
+            [gap(1_000, 23_292, &[], true), gap(7, 8, &["ap"], false), recoverable_gap, dropped_on_full_disk];
         let rows = rows.map(|gap| GapRow::new("eu", gap));
         let page = render_page(&rows);
         let lines: Vec<Vec<&str>> =

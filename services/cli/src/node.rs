@@ -202,7 +202,8 @@ async fn drain(args: Drain) -> Outcome {
         );
         return Ok(Exit::Ok);
     }
-    let exit = shard_wait::wait_until_settled(&region.admin, |shards| drain_status(id, &node, shards)).await?;
+    let exit =
+        shard_wait::wait_until_settled(&region.admin, |shards| drain_status(id, &node, shards)).await?;
     if exit == Exit::Ok {
         eprintln!("node {node} of region {region_name} is empty and can be removed");
     }
@@ -217,9 +218,10 @@ fn drain_status(id: NodeId, node: &str, shards: &[Shard]) -> WaitStatus {
     let changing_shards = shards.iter().filter(|shard| shard.changing).count() as u64;
     match (replicas, changing_shards) {
         (0, 0) => WaitStatus::Settled,
-        (0, changing_shards) => {
-            WaitStatus::Waiting(format!("{} still changing replicas", human::pluralise(changing_shards, "shard")))
-        }
+        (0, changing_shards) => WaitStatus::Waiting(format!(
+            "{} still changing replicas",
+            human::pluralise(changing_shards, "shard")
+        )),
         (replicas, _) => {
             WaitStatus::Waiting(format!("{} left on node {node}", human::pluralise(replicas, "replica")))
         }

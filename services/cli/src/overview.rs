@@ -25,9 +25,19 @@ pub struct OverviewClient {
 impl OverviewClient {
     /// Creates a client for `target`. `single_timeout` applies when one node reports on all regions, and `timeout` when
     /// each node is queried.
-    pub fn new(target: &Target, single_timeout: Duration, per_node_timeout: Duration) -> Result<Self, Failure> {
+    pub fn new(
+        target: &Target,
+        single_timeout: Duration,
+        per_node_timeout: Duration,
+    ) -> Result<Self, Failure> {
         let admin = target.any_region_client(single_timeout)?.admin();
-        Ok(Self { target: target.clone(), per_node_timeout, admin, is_overview_unsupported: false, node_clients_by_region: None })
+        Ok(Self {
+            target: target.clone(),
+            per_node_timeout,
+            admin,
+            is_overview_unsupported: false,
+            node_clients_by_region: None,
+        })
     }
 
     /// Fetches the overview as one node sees it.

@@ -128,8 +128,10 @@ pub fn format_size_limit(bytes: Option<u64>) -> String {
 
 /// Returns the command-line options that reproduce a stream's retention.
 pub fn to_cli_flags(settings: &StreamSettings) -> String {
-    let age = |ms: u64| if ms == UNLIMITED { UNLIMITED_TIME_WORD.to_owned() } else { format_time_limit(Some(ms)) };
-    let size = |bytes: u64| if bytes == UNLIMITED { UNLIMITED_SIZE_WORD.to_owned() } else { bytes.to_string() };
+    let age =
+        |ms: u64| if ms == UNLIMITED { UNLIMITED_TIME_WORD.to_owned() } else { format_time_limit(Some(ms)) };
+    let size =
+        |bytes: u64| if bytes == UNLIMITED { UNLIMITED_SIZE_WORD.to_owned() } else { bytes.to_string() };
     let mut options: Vec<String> = Vec::new();
     options.extend(settings.retention_ms.map(|ms| format!("--retention {}", age(ms))));
     options.extend(settings.retention_bytes.map(|bytes| format!("--retention-bytes {}", size(bytes))));
@@ -184,7 +186,8 @@ fn expiring_events(lane: &KeptLane) -> u64 {
 /// Describes the events that would be deleted, such as `1,234 events in us, 200 events in eu`. Returns `None` if there
 /// are none.
 fn describe_losses(RegionResponses { responses, unreachable }: &RegionResponses) -> Option<String> {
-    let unknown_losses = unreachable.iter().map(|region| format!("an unknown number in {region} (unreachable)"));
+    let unknown_losses =
+        unreachable.iter().map(|region| format!("an unknown number in {region} (unreachable)"));
     let losses = responses.iter().filter_map(|response| {
         let events: u64 = response.lanes.iter().map(expiring_events).sum();
         (events > 0).then(|| format!("{} in {}", human::events(events), response.region))
@@ -231,7 +234,9 @@ pub async fn confirm_settings(
         }
     }
     match describe_losses(&preview).filter(|_| is_shorter) {
-        Some(losses) => confirm(&format!("the new retention of stream {stream} will delete {losses}"), assume_yes),
+        Some(losses) => {
+            confirm(&format!("the new retention of stream {stream} will delete {losses}"), assume_yes)
+        }
         None => Ok(()),
     }
 }
@@ -358,8 +363,10 @@ fn check_cursor_in_range(cursor: &Cursor, responses: &[GetRetentionResponse]) ->
 /// differ, because some have already deleted older events.
 fn furthest_trim_cursor(responses: &[GetRetentionResponse]) -> Result<Cursor, Failure> {
     let mut cursor = Cursor::start(StreamId(responses.first().map_or(0, |response| response.stream_id)));
-    for retained_lane in
-        responses.iter().flat_map(|response| &response.lanes).filter(|retained_lane| expiring_events(retained_lane) > 0)
+    for retained_lane in responses
+        .iter()
+        .flat_map(|response| &response.lanes)
+        .filter(|retained_lane| expiring_events(retained_lane) > 0)
     {
         let lane = lane_of(retained_lane)?;
         cursor.advance(lane.origin, lane.partition, Offset(retained_lane.kept_from));
@@ -436,7 +443,11 @@ impl RegionRow {
                 latest_incarnations.get(retained_lane.origin_region.as_str()).copied().unwrap_or_default();
             Ok(LaneRow {
                 partition: lane.partition.0,
-                origin: writer_name(&retained_lane.origin_region, lane.origin.incarnation.0, latest_incarnation),
+                origin: writer_name(
+                    &retained_lane.origin_region,
+                    lane.origin.incarnation.0,
+                    latest_incarnation,
+                ),
                 first: retained_lane.first,
                 last: (retained_lane.first < retained_lane.next).then(|| retained_lane.next - 1),
                 bytes: retained_lane.bytes,
@@ -568,7 +579,9 @@ mod tests {
         let args = RetentionArgs {
             retention: Some(7),
             region_retention: vec![parse_region_limit("eu=forever", UNLIMITED_TIME_WORD, parse_age).unwrap()],
-            region_retention_bytes: vec![parse_region_limit("eu = 1KiB", UNLIMITED_SIZE_WORD, parse_size).unwrap()],
+            region_retention_bytes: vec![
+                parse_region_limit("eu = 1KiB", UNLIMITED_SIZE_WORD, parse_size).unwrap(),
+            ],
             ..RetentionArgs::default()
         };
         let mut settings = StreamSettings { retention_bytes: Some(5), ..StreamSettings::default() };
@@ -577,7 +590,10 @@ mod tests {
         let overrides = settings.region_retention["eu"];
         assert_eq!((overrides.retention_ms, overrides.retention_bytes), (Some(UNLIMITED), Some(1024)));
         for invalid_input in ["eu", "=1d", "eu=", "eu=0s", "eu=59s", "eu=1", "eu=all"] {
-            assert!(parse_region_limit(invalid_input, UNLIMITED_TIME_WORD, parse_age).is_err(), "{invalid_input}");
+            assert!(
+                parse_region_limit(invalid_input, UNLIMITED_TIME_WORD, parse_age).is_err(),
+                "{invalid_input}"
+            );
         }
         let unlimited = RetentionArgs {
             retention: Some(parse_limit("forever", UNLIMITED_TIME_WORD, parse_age).unwrap()),
@@ -613,20 +629,31 @@ mod tests {
         let day_ms = 86_400_000;
         let (no_limits, both_limits) = (region(None, None), region(Some(day_ms), Some(1 << 30)));
         assert_eq!(lane(None, 0, &[]).describe_expiry(&no_limits, 5), "never");
-        assert_eq!(lane(Some(3 * day_ms), 0, &[]).describe_expiry(&both_limits, day_ms / 2), "in 2 d, or at 1.0 GiB");
+        assert_eq!(
+            lane(Some(3 * day_ms), 0, &[]).describe_expiry(&both_limits, day_ms / 2),
+            "in 2 d, or at 1.0 GiB"
+        );
         assert_eq!(lane(Some(3), 1234, &[]).describe_expiry(&both_limits, 5), "now: 1,234 events");
         assert_eq!(
             lane(Some(3), 1, &["eu", "ap"]).describe_expiry(&both_limits, 5),
             "now: 1 event, not yet mirrored by eu and ap"
         );
-        let describe_held =
-            |unread_by| LaneRow { held: true, ..lane(Some(3), 12, unread_by) }.describe_expiry(&both_limits, 5);
+        let describe_held = |unread_by| {
+            LaneRow { held: true, ..lane(Some(3), 12, unread_by) }.describe_expiry(&both_limits, 5)
+        };
         assert_eq!(describe_held(&["eu"]), "retained until eu has mirrored them: 12 events");
         assert_eq!(describe_held(&["eu", "ap"]), "retained until eu and ap have mirrored them: 12 events");
         let late_lane = LaneRow { origin: "eu".into(), ..lane(Some(3), 12, &[]) };
-        assert_eq!(late_lane.describe_expiry(&both_limits, 5), "now, or one hour after arrival in us: 12 events");
+        assert_eq!(
+            late_lane.describe_expiry(&both_limits, 5),
+            "now, or one hour after arrival in us: 12 events"
+        );
         let size_condition = LaneRow { goes_at_ms: Some(9), ..late_lane };
-        assert_eq!(size_condition.describe_expiry(&both_limits, 5), "now: 12 events", "a size limit applies immediately");
+        assert_eq!(
+            size_condition.describe_expiry(&both_limits, 5),
+            "now: 12 events",
+            "a size limit applies immediately"
+        );
         assert_eq!(LaneRow { last: None, ..lane(None, 0, &[]) }.describe_expiry(&no_limits, 5), "-");
     }
 }

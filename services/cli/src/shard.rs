@@ -105,11 +105,15 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn move_replica(args: Move) -> Outcome {
-    let ResolvedNode { id: source_node, region, names } = args.target.resolve_node(&args.from, args.timeout).await?;
+    let ResolvedNode { id: source_node, region, names } =
+        args.target.resolve_node(&args.from, args.timeout).await?;
     let destination_node = names.resolve(&args.to)?;
     let (origin, number) = &args.shard;
-    let replica_move =
-        ReplicaMove { shard: resolve_shard(&region.admin.topology().await?, origin, *number)?, source_node, destination_node };
+    let replica_move = ReplicaMove {
+        shard: resolve_shard(&region.admin.topology().await?, origin, *number)?,
+        source_node,
+        destination_node,
+    };
     let replica_label = format!("region {}'s replica of shard {origin}/{number}", region.name);
     match region.admin.move_shard(replica_move.shard, source_node, destination_node).await {
         Ok(()) => {}
@@ -175,7 +179,8 @@ impl ReplicaMove {
         let Some(shard) = shards.iter().find(|row| (row.origin, row.number) == (Some(origin), number)) else {
             return MoveStage::Idle;
         };
-        let [is_on_source, is_on_destination] = [self.source_node, self.destination_node].map(|node| shard.members.contains(&node.0));
+        let [is_on_source, is_on_destination] =
+            [self.source_node, self.destination_node].map(|node| shard.members.contains(&node.0));
         match (shard.changing, is_on_source, is_on_destination) {
             (true, _, _) => MoveStage::InProgress,
             (false, false, true) => MoveStage::Done,

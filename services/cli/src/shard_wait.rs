@@ -35,7 +35,8 @@ pub async fn wait_until_settled(admin: &Admin, mut check: impl FnMut(&[Shard]) -
             WaitStatus::Settled => return Ok(Exit::Ok),
             WaitStatus::Failed(message) => return Err(Failure { exit: Exit::Rejected, message }),
             WaitStatus::Waiting(progress)
-                if last_report_at.is_none_or(|last_report_at| last_report_at.elapsed() >= REPORT_INTERVAL) =>
+                if last_report_at
+                    .is_none_or(|last_report_at| last_report_at.elapsed() >= REPORT_INTERVAL) =>
             {
                 eprintln!("{progress}");
                 last_report_at = Some(Instant::now());

@@ -322,7 +322,12 @@ fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
 }
 
 /// Warns about nodes that have not confirmed a change, and explains the consequence.
-async fn warn_unconfirmed(unconfirmed_nodes: &[UnheardNode], consequence: &str, target: &Target, admin: &Admin) {
+async fn warn_unconfirmed(
+    unconfirmed_nodes: &[UnheardNode],
+    consequence: &str,
+    target: &Target,
+    admin: &Admin,
+) {
     if unconfirmed_nodes.is_empty() {
         return;
     }
@@ -363,8 +368,10 @@ async fn update(args: Update) -> Outcome {
     let current_stream = admin.get_stream_to(MANAGE_PERMISSION, &args.stream).await;
     let current_stream = suggest::for_stream(&admin, &args.stream, current_stream).await?;
     let old_settings = current_stream.settings.unwrap_or_default();
-    for region in
-        args.remove_region_retention.iter().filter(|region| !old_settings.region_retention.contains_key(*region))
+    for region in args
+        .remove_region_retention
+        .iter()
+        .filter(|region| !old_settings.region_retention.contains_key(*region))
     {
         eprintln!("meridian: stream {} has no retention override for region {region}", args.stream);
     }
@@ -483,9 +490,9 @@ fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
     for (region, overrides) in &row.region_retention {
         // Print only the limits that this region overrides.
         let time_limit = overrides.retention_ms.map(|ms| retention::format_time_limit(Some(ms)));
-        let size_limit = overrides
-            .retention_bytes
-            .map(|size_limit| format!("size limit per lane: {}", retention::format_size_limit(Some(size_limit))));
+        let size_limit = overrides.retention_bytes.map(|size_limit| {
+            format!("size limit per lane: {}", retention::format_size_limit(Some(size_limit)))
+        });
         let overrides: Vec<String> = time_limit.into_iter().chain(size_limit).collect();
         output::line(format_args!("  in {region}: {}", overrides.join(", ")))?;
     }
@@ -536,7 +543,8 @@ mod tests {
             ..StreamSettings::default()
         };
         assert_eq!(apply_update(old_settings.clone(), &update("")), old_settings);
-        let new_settings = apply_update(old_settings.clone(), &update("--partitions 8 --label a=3 --remove-label b"));
+        let new_settings =
+            apply_update(old_settings.clone(), &update("--partitions 8 --label a=3 --remove-label b"));
         assert_eq!(new_settings.partitions, 8);
         let protection = |options| apply_update(old_settings.clone(), &update(options)).deletion_protection;
         assert_eq!(protection("--deletion-protection"), Some(true));
@@ -563,7 +571,9 @@ mod tests {
     #[test]
     fn detects_shorter_retention_in_any_region() {
         let settings = |options: &str| apply_update(StreamSettings::default(), &update(options));
-        let shortens = |old_settings: &str, new_settings: &str| shortens_retention(&settings(old_settings), &settings(new_settings));
+        let shortens = |old_settings: &str, new_settings: &str| {
+            shortens_retention(&settings(old_settings), &settings(new_settings))
+        };
         assert!(shortens("", "--retention 7d") && !shortens("--retention 7d", ""));
         assert!(!shortens("--retention 7d", "--retention 8d --partitions 9"));
         assert!(shortens("--retention 7d", "--retention 8d --retention-bytes 1GiB"));

@@ -150,8 +150,11 @@ async fn list(args: List) -> Outcome {
         OverviewClient::new(&args.target, args.timeout, args.timeout)?.fetch_with_fallback().await?;
     let mut rows = Vec::new();
     let selected_region = args.target.region_name();
-    let regions: Vec<_> =
-        overview.regions.iter().filter(|region| selected_region.is_none_or(|name| region.name == name)).collect();
+    let regions: Vec<_> = overview
+        .regions
+        .iter()
+        .filter(|region| selected_region.is_none_or(|name| region.name == name))
+        .collect();
     for region in &regions {
         if !region.unreachable.is_empty() {
             eprintln!(

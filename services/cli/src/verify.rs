@@ -75,7 +75,9 @@ async fn wait_for_equal_ends(copies: &[RemoteCopy], deadline: Instant) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let lanes = join_all(copies.iter().map(Copies::lanes)).await;
         let end_offsets: Vec<_> = lanes.into_iter().map(|lanes| lanes.map(lane_ends)).collect();
-        if Instant::now() >= deadline || end_offsets.iter().all(|copy| copy.is_ok() && *copy == end_offsets[0]) {
+        if Instant::now() >= deadline
+            || end_offsets.iter().all(|copy| copy.is_ok() && *copy == end_offsets[0])
+        {
             return;
         }
     }
@@ -207,10 +209,16 @@ fn retention_notes(report: &Report) -> String {
     let (mut deleted_by_region, mut retained_events) = (BTreeMap::<&str, u64>::new(), 0);
     for lane in &report.lanes {
         let first_offset = lane.copies.iter().filter_map(|copy| copy.start).min().unwrap_or_default();
-        retained_events +=
-            lane.copies.iter().filter_map(|copy| copy.end).max().unwrap_or(first_offset).saturating_sub(first_offset);
+        retained_events += lane
+            .copies
+            .iter()
+            .filter_map(|copy| copy.end)
+            .max()
+            .unwrap_or(first_offset)
+            .saturating_sub(first_offset);
         for copy in lane.copies.iter().filter(|copy| copy.start > Some(first_offset)) {
-            *deleted_by_region.entry(copy.region.as_str()).or_default() += copy.start.unwrap_or(first_offset) - first_offset;
+            *deleted_by_region.entry(copy.region.as_str()).or_default() +=
+                copy.start.unwrap_or(first_offset) - first_offset;
         }
     }
     let clause = |(region, events): (&str, u64)| {
@@ -331,6 +339,9 @@ mod tests {
     fn uses_singular_for_one_region() {
         assert_eq!(format_summary(&report(&["us"], vec![])), "no events yet in 1 region (us)");
         let two_region_report = report(&["us", "eu"], vec![lane("us", 1)]);
-        assert_eq!(format_summary(&two_region_report), "1 event in 1 lane, byte-identical in 2 regions (us, eu)");
+        assert_eq!(
+            format_summary(&two_region_report),
+            "1 event in 1 lane, byte-identical in 2 regions (us, eu)"
+        );
     }
 }

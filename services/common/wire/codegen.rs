@@ -69,12 +69,16 @@ pub fn generate_call_tables(methods: &[MethodDescriptor]) -> String {
                 );
                 format!("{} {}", camel_case(&permission), camel_case(&scope))
             };
-            permission_rows +=
-                &format!("{:?}, {}, [{requirement}];\n", http_path(method), MethodRule::from_method(method, "audit").is_some());
+            permission_rows += &format!(
+                "{:?}, {}, [{requirement}];\n",
+                http_path(method),
+                MethodRule::from_method(method, "audit").is_some()
+            );
         }
         if method.parent_service().name() == "BillingService" {
             let (input, output) = (method.input(), method.output());
-            billing_rows += &format!("{}({}) -> {};\n", snake_case(method.name()), input.name(), output.name());
+            billing_rows +=
+                &format!("{}({}) -> {};\n", snake_case(method.name()), input.name(), output.name());
         }
     }
     let table_macro = |name: &str, row: &str, rows: &str| {
@@ -91,7 +95,9 @@ pub fn generate_call_tables(methods: &[MethodDescriptor]) -> String {
 pub fn generate_audit_functions(methods: &[MethodDescriptor]) -> Result<String, String> {
     let (mut request_arms, mut response_arms) = (String::new(), String::new());
     for method in methods {
-        let (Some(access), Some(audit)) = (MethodRule::from_method(method, "access"), MethodRule::from_method(method, "audit")) else {
+        let (Some(access), Some(audit)) =
+            (MethodRule::from_method(method, "access"), MethodRule::from_method(method, "audit"))
+        else {
             continue;
         };
         let path = http_path(method);
@@ -119,7 +125,11 @@ pub fn generate_audit_functions(methods: &[MethodDescriptor]) -> Result<String, 
 
 /// Generates code that decodes a request, fills in the audit record's `details`, and evaluates to its resource and
 /// target.
-fn summary_code(request: &MessageDescriptor, access: &MethodRule, audit: &MethodRule) -> Result<String, String> {
+fn summary_code(
+    request: &MessageDescriptor,
+    access: &MethodRule,
+    audit: &MethodRule,
+) -> Result<String, String> {
     let mut code = format!("let request: v1::{} = decode(message)?;\n", request.name());
     for option in ["details", "details_if_set", "counts"] {
         for entry in audit.string_list_field(option) {
@@ -149,9 +159,13 @@ fn summary_code(request: &MessageDescriptor, access: &MethodRule, audit: &Method
         }
         "tenant" => format!("Tenant({}.clone())", field_expression("tenant")?),
         "stream" => format!("Stream({}.clone())", field_expression("stream")?),
-        "group" => format!("Group({}.clone(), {}.clone())", field_expression("stream")?, field_expression("group")?),
+        "group" => {
+            format!("Group({}.clone(), {}.clone())", field_expression("stream")?, field_expression("group")?)
+        }
         "grant" => format!("Grant({}.clone())", field_expression("grant.resource")?),
-        "owned" => format!("Organisation({}.clone())", field_expression(&access.string_field("organisation"))?),
+        "owned" => {
+            format!("Organisation({}.clone())", field_expression(&access.string_field("organisation"))?)
+        }
         scope => return Err(format!("an audited method cannot have the scope {scope:?}")),
     };
 

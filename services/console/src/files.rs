@@ -133,8 +133,9 @@ mod tests {
 
     #[test]
     fn client_side_routes_fall_back_to_index() {
-        let resolve =
-            |path, accept_header| find_asset(TEST_FILES, path, &headers(&[(ACCEPT, accept_header)])).map(|file| file.path);
+        let resolve = |path, accept_header| {
+            find_asset(TEST_FILES, path, &headers(&[(ACCEPT, accept_header)])).map(|file| file.path)
+        };
         for path in ["/", "/index.html", "/streams/orders", "/streams/", ""] {
             assert_eq!(resolve(path, "*/*"), Some("/index.html"), "{path}");
         }
@@ -159,7 +160,11 @@ mod tests {
             let response = script.respond(&request_headers);
             let response_headers = response.headers();
             let header = |name: HeaderName| response_headers.get(name).map(|value| value.to_str().unwrap());
-            assert_eq!((response.body().as_ref(), header(CONTENT_ENCODING)), (body, encoding), "{accept_header}");
+            assert_eq!(
+                (response.body().as_ref(), header(CONTENT_ENCODING)),
+                (body, encoding),
+                "{accept_header}"
+            );
             assert!(header(CACHE_CONTROL).unwrap().contains("immutable"));
             // A proxy that does its own compression turns the ETag into a weak one.
             let etag = format!("\"other\", W/{}", header(ETAG).unwrap());

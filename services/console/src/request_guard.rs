@@ -157,7 +157,8 @@ mod tests {
                 .rejection_reason(&request(&[("host", host), ("origin", origin)]), peer_ip, is_page)
                 .unwrap_or_default()
         };
-        let (local_host, configured_host, attacker_host) = ("127.0.0.1:7601", "console.example", "evil.example");
+        let (local_host, configured_host, attacker_host) =
+            ("127.0.0.1:7601", "console.example", "evil.example");
         for (requires_auth, host, origin, peer_ip, is_page, expected) in [
             (false, local_host, "http://127.0.0.1:7601", loopback, false, ""),
             (false, configured_host, "https://console.example", loopback, false, ""),

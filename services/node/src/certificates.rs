@@ -203,7 +203,9 @@ impl AuthorityDir {
         let text = selector.to_string_lossy();
         let (serial, name) = (normalise_serial(&text), text.replacen(':', "-", 1));
         let archived_files: Vec<String> = match std::fs::read_dir(self.issued_dir()) {
-            Ok(archived_files) => archived_files.filter_map(|archived_file| archived_file.ok()?.file_name().into_string().ok()).collect(),
+            Ok(archived_files) => archived_files
+                .filter_map(|archived_file| archived_file.ok()?.file_name().into_string().ok())
+                .collect(),
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(io_error(&self.issued_dir())(error)),
         };
@@ -232,7 +234,8 @@ impl AuthorityDir {
     }
 
     fn write_crl(&self, crl: &str) -> Result<(), TlsError> {
-        replace(&self.crl_path(), crl.as_bytes(), ReadAccess::SystemDefault).map_err(io_error(&self.crl_path()))
+        replace(&self.crl_path(), crl.as_bytes(), ReadAccess::SystemDefault)
+            .map_err(io_error(&self.crl_path()))
     }
 }
 
@@ -300,9 +303,11 @@ mod tests {
             "as other tools print it"
         );
 
-        let archived_files = std::fs::read_dir(ca.issued_dir()).unwrap().map(|archived_file| archived_file.unwrap().path());
-        let mut revoked_flags =
-            archived_files.map(|archived_file| is_revoked(&archived_file, &CertificateNames::from_file(&archived_file).unwrap()));
+        let archived_files =
+            std::fs::read_dir(ca.issued_dir()).unwrap().map(|archived_file| archived_file.unwrap().path());
+        let mut revoked_flags = archived_files.map(|archived_file| {
+            is_revoked(&archived_file, &CertificateNames::from_file(&archived_file).unwrap())
+        });
         assert_eq!(
             revoked_flags.by_ref().filter(|revoked| *revoked).count(),
             1,

@@ -37,7 +37,8 @@ pub(crate) fn limit_connections(
     tls: ServerTls,
 ) -> impl Stream<Item = (AcceptedStream, SocketAddr)> + Send + 'static {
     let mut incoming = incoming.boxed();
-    let mut table = ConnectionTable { listener_name, max_connections, open_connections: Vec::new(), warned_at: None };
+    let mut table =
+        ConnectionTable { listener_name, max_connections, open_connections: Vec::new(), warned_at: None };
     let mut sweeps = interval(TIMEOUT_CHECK_INTERVAL);
     sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let admitted_connection = futures::stream::poll_fn(move |context| {
@@ -98,7 +99,13 @@ impl ConnectionTable {
         if self.open_connections.len() >= self.max_connections {
             self.evict(now);
         }
-        let slot = ConnectionSlot { tcp: Some(tcp), waker: None, in_use_count: 0, idle_since: now, idle_timeout: HEADER_TIMEOUT };
+        let slot = ConnectionSlot {
+            tcp: Some(tcp),
+            waker: None,
+            in_use_count: 0,
+            idle_since: now,
+            idle_timeout: HEADER_TIMEOUT,
+        };
         let slot = Arc::new(Mutex::new(slot));
         self.open_connections.push(Arc::downgrade(&slot));
         LimitedStream(ConnectionActivity(slot))
@@ -235,7 +242,12 @@ mod tests {
     use super::*;
 
     fn table(max_connections: usize) -> ConnectionTable {
-        ConnectionTable { listener_name: "test", max_connections, open_connections: Vec::new(), warned_at: None }
+        ConnectionTable {
+            listener_name: "test",
+            max_connections,
+            open_connections: Vec::new(),
+            warned_at: None,
+        }
     }
 
     /// The server's and the client's end of a new connection.
@@ -264,7 +276,10 @@ mod tests {
 
         drop(newest_stream);
         let (accept_result, _client) = connect(&mut table).await;
-        assert!([&busy_stream, &newer_stream, &accept_result].into_iter().all(is_open), "a closed connection frees its slot");
+        assert!(
+            [&busy_stream, &newer_stream, &accept_result].into_iter().all(is_open),
+            "a closed connection frees its slot"
+        );
     }
 
     #[tokio::test]

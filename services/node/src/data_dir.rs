@@ -481,13 +481,18 @@ mod tests {
 
     #[test]
     fn does_not_recreate_lost_raft_group() {
-        for (part, name) in [(LostSubdirectory::Catalog, "catalog"), (LostSubdirectory::Placement, "placement")] {
+        for (part, name) in
+            [(LostSubdirectory::Catalog, "catalog"), (LostSubdirectory::Placement, "placement")]
+        {
             let dir = tempfile::tempdir().unwrap();
             let config = node_config(1, dir.path());
             let layout = populate_data_dir(&config);
             std::fs::remove_dir_all(dir.path().join(name)).unwrap();
             let error = DataDir::open(&config).err().unwrap();
-            assert!(matches!(error, DataDirError::Lost { part: stored_identity, .. } if stored_identity == part), "{error}");
+            assert!(
+                matches!(error, DataDirError::Lost { part: stored_identity, .. } if stored_identity == part),
+                "{error}"
+            );
             assert!(error.to_string().contains(name), "{error}");
             // A node that has not joined its cluster yet has no Raft data to lose.
             std::fs::remove_file(layout.volume.join(meridian_storage::volume::file_name(1))).unwrap();

@@ -56,7 +56,11 @@ impl Default for SamplePeriod {
 
 impl Default for RollingSamples {
     fn default() -> Self {
-        Self { rotated_at: Instant::now(), current_period: SamplePeriod::default(), previous_period: SamplePeriod::default() }
+        Self {
+            rotated_at: Instant::now(),
+            current_period: SamplePeriod::default(),
+            previous_period: SamplePeriod::default(),
+        }
     }
 }
 
@@ -67,7 +71,8 @@ impl RollingSamples {
             return;
         }
         let finished_period = std::mem::take(&mut self.current_period);
-        self.previous_period = if elapsed < 2 * ROTATION_INTERVAL { finished_period } else { SamplePeriod::default() };
+        self.previous_period =
+            if elapsed < 2 * ROTATION_INTERVAL { finished_period } else { SamplePeriod::default() };
         self.rotated_at = now;
     }
 

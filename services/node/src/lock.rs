@@ -36,8 +36,13 @@ impl DirLock {
     pub fn acquire(dir: &Path, name: &str) -> Result<Self, LockError> {
         let io_error = |source| LockError::Io { dir: dir.to_owned(), source };
         let path = dir.join(name);
-        let mut file =
-            OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path).map_err(io_error)?;
+        let mut file = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .read(true)
+            .write(true)
+            .open(path)
+            .map_err(io_error)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {

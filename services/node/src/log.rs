@@ -33,8 +33,11 @@ pub fn init(log: &LogSection) -> Result<(), LogError> {
     };
     let unknown_log_targets = unknown_targets(&log.level);
     // Make sure that the warning about unknown targets is not filtered out.
-    let directives =
-        if unknown_log_targets.is_empty() { directives } else { format!("{directives},{}=warn", module_path!()) };
+    let directives = if unknown_log_targets.is_empty() {
+        directives
+    } else {
+        format!("{directives},{}=warn", module_path!())
+    };
     let filter = EnvFilter::try_new(expand_gateway_target(&directives))
         .map_err(|error| LogError::InvalidLevel(error.to_string()))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);

@@ -10,7 +10,8 @@ pub(crate) fn available_bytes() -> Option<u64> {
 }
 
 fn smallest_limit_bytes(read_file: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
-    let total_memory_bytes = read_file(Path::new("/proc/meminfo")).and_then(|text| parse_kb_field(&text, "MemTotal:"));
+    let total_memory_bytes =
+        read_file(Path::new("/proc/meminfo")).and_then(|text| parse_kb_field(&text, "MemTotal:"));
     let cgroups = read_file(Path::new("/proc/self/cgroup")).unwrap_or_default();
     // With cgroup v2, the limits of all ancestor groups also apply.
     let own_cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
@@ -43,7 +44,10 @@ mod tests {
         assert_eq!(limit_with(&[meminfo_file, cgroup_file, own_cgroup("max\n")]), Some(8_192));
         assert_eq!(limit_with(&[meminfo_file, cgroup_file, own_cgroup("4096\n")]), Some(4_096));
         let parent_limit_file = ("/sys/fs/cgroup/system.slice/memory.max", "2048\n");
-        assert_eq!(limit_with(&[meminfo_file, cgroup_file, own_cgroup("4096\n"), parent_limit_file]), Some(2_048));
+        assert_eq!(
+            limit_with(&[meminfo_file, cgroup_file, own_cgroup("4096\n"), parent_limit_file]),
+            Some(2_048)
+        );
         let v1_limit = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1024\n");
         assert_eq!(limit_with(&[meminfo_file, v1_limit]), Some(1_024));
         assert!(available_bytes().is_some_and(|bytes| bytes > 1 << 20));

@@ -66,8 +66,9 @@ impl PeerAddress {
     /// Returns the addresses in the order in which to try them.
     fn addresses(&self) -> Vec<String> {
         let mut addresses: Vec<String> = self.catalog_address.read().iter().cloned().collect();
-        addresses
-            .extend(self.seed_address.iter().filter(|seed| !addresses.contains(seed)).cloned().collect::<Vec<_>>());
+        addresses.extend(
+            self.seed_address.iter().filter(|seed| !addresses.contains(seed)).cloned().collect::<Vec<_>>(),
+        );
         let suspect = self.suspect_address.read();
         addresses.sort_by_key(|address| suspect.as_ref() == Some(address));
         addresses
@@ -353,7 +354,10 @@ impl PeerChannels for PeerDialer {
         async move {
             let connect_error = |reason: String| ConnectError { node, reason };
             let (endpoint, connector) = endpoint.map_err(connect_error)?;
-            endpoint.connect_with_connector(connector).await.map_err(|error| connect_error(root_cause(&error)))
+            endpoint
+                .connect_with_connector(connector)
+                .await
+                .map_err(|error| connect_error(root_cause(&error)))
         }
         .boxed()
     }

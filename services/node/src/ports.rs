@@ -17,8 +17,13 @@ pub fn check_free(port: u16) -> io::Result<()> {
 /// The ports are below the ephemeral range, so that an outgoing connection cannot take the port of a killed node before
 /// that node restarts.
 pub fn reserve_free(count: usize) -> Option<Vec<u16>> {
-    let last_port = ephemeral_range_start().map_or(MAX_CANDIDATE_PORT, |start_index| start_index.saturating_sub(1).min(MAX_CANDIDATE_PORT));
-    let (first_port, last_port) = if last_port > MIN_CANDIDATE_PORT + 1000 { (MIN_CANDIDATE_PORT, last_port) } else { (1025, u16::MAX) };
+    let last_port = ephemeral_range_start()
+        .map_or(MAX_CANDIDATE_PORT, |start_index| start_index.saturating_sub(1).min(MAX_CANDIDATE_PORT));
+    let (first_port, last_port) = if last_port > MIN_CANDIDATE_PORT + 1000 {
+        (MIN_CANDIDATE_PORT, last_port)
+    } else {
+        (1025, u16::MAX)
+    };
     let range_len = u32::from(last_port - first_port) + 1;
     // Start at a random port, so that clusters that start concurrently rarely collide.
     let start_index = u32::from_le_bytes(first_four_bytes(uuid::Uuid::new_v4())) % range_len;

@@ -23,7 +23,9 @@ pub fn collect_process_metrics(metrics: &Metrics, data_dir: &Path) {
     metrics.process_open_fds.set(open_file_count());
     metrics.process_max_fds.set(max_open_files());
     let read_file = |file| fs::read_to_string(file).unwrap_or_default();
-    metrics.process_start_time_seconds.set(start_time_secs(&read_file("/proc/self/stat"), &read_file("/proc/stat")));
+    metrics
+        .process_start_time_seconds
+        .set(start_time_secs(&read_file("/proc/self/stat"), &read_file("/proc/stat")));
 
     let disk = statvfs(data_dir).ok();
     metrics.disk_size_bytes.set(disk.map(|disk| disk.blocks() * disk.fragment_size()));

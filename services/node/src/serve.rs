@@ -155,14 +155,16 @@ async fn run_components(
         incarnation: Incarnation(1),
     };
     tracing::info!(node = %local_node.node, region = %local_node.region, disk = %local_node.disk, boot = %local_node.boot_count, "starting");
-    let (mut raft_groups, mut node, agent) = RaftGroups::start(config, local_node, data_dir, tls, clock).await?;
+    let (mut raft_groups, mut node, agent) =
+        RaftGroups::start(config, local_node, data_dir, tls, clock).await?;
     let telemetry = Telemetry::start(&node.config, &node.local_node, &node.catalog, &node.metrics);
     node.traces = telemetry.traces();
 
     let services = LateServices::default();
     // This token closes the peer and admin listeners after the node has drained.
     let close_listeners = CancellationToken::new();
-    let mut peer_server = peers::serve(listeners.peer, &node, raft_groups.raft_router(), &services, close_listeners.clone());
+    let mut peer_server =
+        peers::serve(listeners.peer, &node, raft_groups.raft_router(), &services, close_listeners.clone());
     let mut admin_server = admin::serve(listeners.admin, &node, &services, close_listeners.clone());
     let (tls, metrics) = (node.tls.client.clone(), node.metrics.clone());
     let join_result = tokio::select! {
@@ -205,7 +207,9 @@ async fn run_components(
 
 /// Waits until the region is restored under a new incarnation, after which this process must not write.
 async fn wait_for_restore(node: &Node) -> ServeError {
-    ServeError::Restored { origin: wait_until_restored(&node.catalog, &node.local_node.region, node.local_origin).await }
+    ServeError::Restored {
+        origin: wait_until_restored(&node.catalog, &node.local_node.region, node.local_origin).await,
+    }
 }
 
 /// Opens the storage, serves until the node stops or fails, and closes the storage.

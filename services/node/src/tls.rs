@@ -58,7 +58,8 @@ fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
 
 /// Checks the configured certificates and keys. Returns each listener whose files the node or its peers would reject.
 pub fn check_certificates(config: &NodeConfig) -> Vec<(&'static str, TlsError)> {
-    let tls_listeners = listener_files(config).into_iter().filter(|(_, _, files)| files.certificate.is_some());
+    let tls_listeners =
+        listener_files(config).into_iter().filter(|(_, _, files)| files.certificate.is_some());
     tls_listeners
         .filter_map(|(listener, audience, files)| Some((listener, ServerTls::check(audience, files).err()?)))
         .collect()
@@ -72,7 +73,9 @@ impl NodeTls {
     /// node.
     pub fn read(config: &NodeConfig) -> Result<Self, (&'static str, TlsError)> {
         let tls = &config.tls;
-        let load_listener_tls = |(listener, audience, files): ListenerFiles, allows_plaintext| match files.certificate {
+        let load_listener_tls = |(listener, audience, files): ListenerFiles, allows_plaintext| match files
+            .certificate
+        {
             Some(_) => ServerTls::read(audience, files, allows_plaintext).map_err(|error| (listener, error)),
             None => Ok(ServerTls::disabled(audience)),
         };
@@ -117,12 +120,15 @@ impl NodeTls {
             for (is_ca, expires, rejection) in
                 [(false, status.certificate_expires, tls.rejection_reason()), (true, status.ca_expires, None)]
             {
-                certificates.extend(expires.map(|expires| v1::CertificateEnd {
-                    listener: listener.to_owned(),
-                    is_ca,
-                    expires_at_ms:
-                        expires.duration_since(UNIX_EPOCH).map_or(0, |since_epoch| since_epoch.as_millis() as u64),
-                    refusal: rejection.unwrap_or_default(),
+                certificates.extend(expires.map(|expires| {
+                    v1::CertificateEnd {
+                        listener: listener.to_owned(),
+                        is_ca,
+                        expires_at_ms: expires
+                            .duration_since(UNIX_EPOCH)
+                            .map_or(0, |since_epoch| since_epoch.as_millis() as u64),
+                        refusal: rejection.unwrap_or_default(),
+                    }
                 }));
             }
         }

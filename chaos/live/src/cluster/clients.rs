@@ -124,7 +124,8 @@ pub(super) fn http_get(address: SocketAddr, path: &str) -> Result<(u16, String),
         let mut response = Vec::new();
         stream.read_to_end(&mut response)?;
         let response = String::from_utf8_lossy(&response);
-        let status = response.strip_prefix("HTTP/1.1 ").and_then(|status_text| status_text.get(..3)?.parse().ok());
+        let status =
+            response.strip_prefix("HTTP/1.1 ").and_then(|status_text| status_text.get(..3)?.parse().ok());
         let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
         let status = status.ok_or_else(|| ChaosError::tool("what answers does not speak HTTP"))?;
         Ok((status, body.to_owned()))

@@ -32,9 +32,9 @@ fn table<const N: usize>(rows: [(&str, Value); N]) -> Table {
 pub fn node_configs(spec: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
     let region_name = |region: u8| spec.regions[usize::from(region) - 1].clone();
     let peer_url = |location| format!("http://{}", address(location, PEER_PORT));
-    let region_rows = (1u8..)
-        .zip(&spec.regions)
-        .map(|(id, region_name)| Value::Table(table([("id", i64::from(id).into()), ("name", region_name.clone().into())])));
+    let region_rows = (1u8..).zip(&spec.regions).map(|(id, region_name)| {
+        Value::Table(table([("id", i64::from(id).into()), ("name", region_name.clone().into())]))
+    });
     let founder_count = spec.founders_per_region().into_iter().map(usize::from).sum();
     let node_rows = spec.locations().into_iter().zip(1i64..).take(founder_count).map(|(location, id)| {
         Value::Table(table([
@@ -60,7 +60,9 @@ pub fn node_configs(spec: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
         // Use small files, so that a volume spans many of them.
         let mut storage =
             table([("file_bytes", "16MiB".into()), ("max_round_bytes", "1MiB".into()), ("stock", 1.into())]);
-        storage.extend(spec.storage_settings.iter().map(|(key, value)| ((*key).to_owned(), Value::from(*value))));
+        storage.extend(
+            spec.storage_settings.iter().map(|(key, value)| ((*key).to_owned(), Value::from(*value))),
+        );
         let config = table([
             ("node", node.into()),
             ("cluster", cluster.clone().into()),

@@ -186,7 +186,11 @@ impl LiveCluster {
 
     /// Returns the indexes of the region's spare and retired nodes.
     pub fn inactive_nodes_of(&self, region: u8) -> Vec<usize> {
-        self.inactive_nodes.iter().copied().filter(|index| self.nodes[*index].location().0 == region).collect()
+        self.inactive_nodes
+            .iter()
+            .copied()
+            .filter(|index| self.nodes[*index].location().0 == region)
+            .collect()
     }
 
     /// Returns the node's client URL.

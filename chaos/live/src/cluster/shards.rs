@@ -130,7 +130,9 @@ impl LiveCluster {
             .map(|home_origin| home_origin.incarnation)
             .max();
         let reports = reports.into_iter().map(|(index, mut shards)| {
-            shards.retain(|shard| home_origin(shard).map(|home_origin| home_origin.incarnation) == latest_incarnation);
+            shards.retain(|shard| {
+                home_origin(shard).map(|home_origin| home_origin.incarnation) == latest_incarnation
+            });
             (index, shards)
         });
         Ok(Leadership { reports: reports.collect() })

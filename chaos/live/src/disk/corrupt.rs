@@ -56,7 +56,9 @@ pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError
         let path = entry.context(dir.display())?.path();
         // Skip a newly created file that was renamed since the listing.
         let Ok(content) = std::fs::read(&path) else { continue };
-        for (byte_offset, _) in content.windows(prefix.len()).enumerate().filter(|(_, window)| *window == prefix) {
+        for (byte_offset, _) in
+            content.windows(prefix.len()).enumerate().filter(|(_, window)| *window == prefix)
+        {
             let word_bytes = content[byte_offset..].split(|byte| *byte == b' ').next().unwrap_or_default();
             let word = word_bytes.get(..MAX_WORD_BYTES.min(word_bytes.len())).map(String::from_utf8_lossy);
             let locations = words.entry(word.unwrap_or_default().into_owned()).or_default();
@@ -113,7 +115,8 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 15);
         std::fs::write(&path, b"xx us/0/1 us/0/22 us/1/3 us/0/1 us/0/").unwrap();
         let words = find_words(dir.path(), b"us/0/").unwrap();
-        let locations = |word: &str| words[word].iter().map(|(_, byte_offset)| *byte_offset).collect::<Vec<_>>();
+        let locations =
+            |word: &str| words[word].iter().map(|(_, byte_offset)| *byte_offset).collect::<Vec<_>>();
         assert_eq!((locations("us/0/1"), locations("us/0/22"), words.len()), (vec![3, 25], vec![10], 3));
         overwrite_random(&path, 4, 9, &mut StdRng::seed_from_u64(3)).unwrap();
         let corrupted = std::fs::read(&path).unwrap();

@@ -5,5 +5,5 @@ mod power;
 mod small;
 
 pub use corrupt::{WordLocations, find_words, flip_bit, flip_bit_at, overwrite_random, truncate_tail};
-pub use power::{PowerLossFs, PowerLoss, ReleaseMode};
+pub use power::{PowerLoss, PowerLossFs, ReleaseMode};
 pub use small::SmallDisk;

@@ -67,6 +67,7 @@ pub fn longest_stall(entries: &[Entry], publisher: &str, since: Duration, now: D
             longest_micros = longest_micros.max(at - previous_ack_time);
         }
     }
-    let ongoing_stall_micros = last_ack_times.values().map(|last_ack_times| now.saturating_sub(*last_ack_times)).max();
+    let ongoing_stall_micros =
+        last_ack_times.values().map(|last_ack_times| now.saturating_sub(*last_ack_times)).max();
     Duration::from_micros(longest_micros.max(ongoing_stall_micros.unwrap_or_default()))
 }

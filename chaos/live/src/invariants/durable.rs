@@ -39,9 +39,9 @@ pub(super) fn check(evidence: &Evidence) -> MissingEvents {
         if regions_missing_event.len() == positions.len() && evidence.is_accepted_loss(lane, offset) {
             result.accepted_count += 1;
         } else if !regions_missing_event.is_empty() {
-            result
-                .loss_messages
-                .push(format!("lost: {id}, acknowledged at {offset} of {lane}, is not there in {regions_missing_event:?}"));
+            result.loss_messages.push(format!(
+                "lost: {id}, acknowledged at {offset} of {lane}, is not there in {regions_missing_event:?}"
+            ));
         }
     }
     result

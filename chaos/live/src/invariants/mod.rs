@@ -139,7 +139,11 @@ impl Evidence {
             doubled: duplicates.len() as u64,
             reads,
             silence_ms: longest_ack_gap(&self.history).as_millis() as u64,
-            breaches: loss_messages.into_iter().chain(duplicates).chain(other_violations.into_iter().flatten()).collect(),
+            breaches: loss_messages
+                .into_iter()
+                .chain(duplicates)
+                .chain(other_violations.into_iter().flatten())
+                .collect(),
         }
     }
 }

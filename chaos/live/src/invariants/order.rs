@@ -12,7 +12,9 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
             for row in stored_events {
                 let Some((publisher, number)) = parse_event_id(&row.id) else { continue };
                 let previous_number = last_number_by_publisher.insert(publisher, number);
-                if let Some(previous_number) = previous_number.filter(|previous_number| *previous_number >= number) {
+                if let Some(previous_number) =
+                    previous_number.filter(|previous_number| *previous_number >= number)
+                {
                     violations.push(format!(
                         "order: {} at {} of {lane} in {region} after {previous_number}",
                         row.id, row.offset

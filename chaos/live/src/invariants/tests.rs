@@ -71,7 +71,10 @@ fn detects_duplicate_unknown_event_gap_and_time_reversal() {
     assert_eq!(duplicate.doubled, 1);
     assert_violation(&duplicate, "order: us/0/1 at 4");
     assert_violation(&verdict_with(|_, events| events.push(stored_event(4, 9))), "never published");
-    assert_violation(&verdict_with(|_, events| events.push(stored_event(5, 9))), "continues at 5, expected 4");
+    assert_violation(
+        &verdict_with(|_, events| events.push(stored_event(5, 9))),
+        "continues at 5, expected 4",
+    );
     assert_violation(&verdict_with(|_, events| events[2].hlc = 7), "time: ");
 }
 
@@ -135,7 +138,10 @@ fn detects_stale_read() {
     };
     // Entries repeat as publish, ack and delivery, so index 4 is the second ack.
     let stale_verdict = read_verdict(5, "us-1", 1, 1);
-    assert_violation(&stale_verdict, "us-1 reported at 0.004 s that 0@r1.1 ends at 1, and 1 was acknowledged");
+    assert_violation(
+        &stale_verdict,
+        "us-1 reported at 0.004 s that 0@r1.1 ends at 1, and 1 was acknowledged",
+    );
     for valid in [
         read_verdict(5, "us-1", 1, 2),
         read_verdict(4, "us-1", 1, 1),
@@ -158,8 +164,10 @@ fn restored_verdict(surviving_events: usize, change: impl FnOnce(&mut Evidence))
             "us".clone_into(consumer);
         }
     }
-    let surviving_events =
-        BTreeMap::from([("0@r1.1".to_owned(), (0..surviving_events as u64).map(|n| stored_event(n, n)).collect())]);
+    let surviving_events = BTreeMap::from([(
+        "0@r1.1".to_owned(),
+        (0..surviving_events as u64).map(|n| stored_event(n, n)).collect(),
+    )]);
     let (origin, region) = ("r1.1".to_owned(), "us".to_owned());
     evidence.accepted_losses.push(AcceptedLoss { origin, region, surviving_events, ended_at_micros: 4000 });
     change(&mut evidence);
@@ -169,7 +177,10 @@ fn restored_verdict(surviving_events: usize, change: impl FnOnce(&mut Evidence))
 #[test]
 fn accepts_loss_only_of_events_no_survivor_had() {
     let accepted_verdict = restored_verdict(2, |_| ());
-    assert_eq!((accepted_verdict.lost, accepted_verdict.given_up, &accepted_verdict.breaches[..]), (0, 1, &[][..]));
+    assert_eq!(
+        (accepted_verdict.lost, accepted_verdict.given_up, &accepted_verdict.breaches[..]),
+        (0, 1, &[][..])
+    );
     let surviving = restored_verdict(4, |_| ());
     assert_eq!((surviving.lost, surviving.given_up), (1, 0));
     assert_violation(&surviving, "does not hold what was left of 0@r1.1");

@@ -38,8 +38,13 @@ impl RecordingConsumer {
     ) -> Result<Self, ChaosError> {
         let stop_requested = Arc::new(AtomicBool::new(false));
         let name = cluster.regions()[usize::from(region) - 1].clone();
-        let work =
-            consume(cluster.endpoints(region), stream.to_owned(), name, recorder.clone(), Arc::clone(&stop_requested));
+        let work = consume(
+            cluster.endpoints(region),
+            stream.to_owned(),
+            name,
+            recorder.clone(),
+            Arc::clone(&stop_requested),
+        );
         Ok(Self { stop_requested, task: cluster.clients.spawn(work)? })
     }
 

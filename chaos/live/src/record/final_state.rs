@@ -61,7 +61,9 @@ pub fn read_lanes(
 ) -> Result<BTreeMap<String, Vec<StoredEvent>>, ChaosError> {
     let (endpoints, stream) = (cluster.endpoints(region), stream.to_owned());
     cluster.clients.run(async move {
-        tokio::time::timeout(READ_TIMEOUT, read_stream(endpoints, stream)).await.context("reading to the end")?
+        tokio::time::timeout(READ_TIMEOUT, read_stream(endpoints, stream))
+            .await
+            .context("reading to the end")?
     })?
 }
 

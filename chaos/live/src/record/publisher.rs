@@ -29,7 +29,13 @@ pub struct PublishLoad {
 
 impl Default for PublishLoad {
     fn default() -> Self {
-        Self { events_per_sec: 200, key_count: 16, padding_bytes: 64, codec: Codec::Lz4, ack_timeout: Duration::from_secs(180) }
+        Self {
+            events_per_sec: 200,
+            key_count: 16,
+            padding_bytes: 64,
+            codec: Codec::Lz4,
+            ack_timeout: Duration::from_secs(180),
+        }
     }
 }
 
@@ -116,13 +122,17 @@ impl PublishTask {
         let mut failure = None;
         while !self.stop_requested.load(Ordering::Acquire) && failure.is_none() {
             ticks.tick().await;
-            let (id, key) = (format!("{}/{next_event_number}", self.name), format!("key-{}", *next_event_number % self.load.key_count));
+            let (id, key) = (
+                format!("{}/{next_event_number}", self.name),
+                format!("key-{}", *next_event_number % self.load.key_count),
+            );
             *next_event_number += 1;
             self.recorder.record(EntryKind::Call { id: id.clone(), key: key.clone() });
             let value = event_value(&id, self.load.padding_bytes);
             // Use a timeout, because `send` blocks while the publisher's buffer is full and would delay `stop`
             // forever.
-            let send_result = timeout(self.load.ack_timeout, publisher.send(Event::new(value).with_key(key))).await;
+            let send_result =
+                timeout(self.load.ack_timeout, publisher.send(Event::new(value).with_key(key))).await;
             match send_result {
                 Ok(Ok(delivery)) => {
                     let recorder = self.recorder.clone();

@@ -43,7 +43,9 @@ impl Recorder {
         let file = BufWriter::new(File::create(path).context(path.display())?);
         let history = Mutex::new(History { file, entries: Vec::new(), write_error: None });
         let ack_count = AtomicU64::new(0);
-        Ok(Self { inner: Arc::new(Inner { started: Instant::now(), path: path.to_owned(), history, ack_count }) })
+        Ok(Self {
+            inner: Arc::new(Inner { started: Instant::now(), path: path.to_owned(), history, ack_count }),
+        })
     }
 
     /// Appends an entry with the current time.

@@ -16,7 +16,11 @@ pub(crate) fn event_value(id: &str, bytes: usize) -> String {
 pub(crate) fn event_id(value: Option<&Bytes>) -> String {
     let text = String::from_utf8_lossy(value.map_or(&[][..], |value| value));
     match text.split_once(' ') {
-        Some((id, padding_text)) if padding_text == RAW_PADDING || padding_text == padding(id, padding_text.len()) => id.to_owned(),
+        Some((id, padding_text))
+            if padding_text == RAW_PADDING || padding_text == padding(id, padding_text.len()) =>
+        {
+            id.to_owned()
+        }
         _ => format!("{CORRUPT_ID_PREFIX} {:.80}", text.escape_debug()),
     }
 }

@@ -66,8 +66,10 @@ fn flip_while_running(harness: &mut Harness, victim: usize, acked_at: Duration) 
             isolated_read.error
         )));
     }
-    harness
-        .log_step(format!("alone it holds back {quarantined_frames}: {}", isolated_read.error.unwrap_or_default()));
+    harness.log_step(format!(
+        "alone it holds back {quarantined_frames}: {}",
+        isolated_read.error.unwrap_or_default()
+    ));
     harness.cluster.firewall.unblock_all()?;
     let repaired_frames = harness.wait_repaired(victim)?.repaired_frames - metrics_before.repaired_frames;
     harness.log_step(format!("it is among the others again; {repaired_frames} frames are repaired"));
@@ -110,7 +112,11 @@ fn stop_node(harness: &mut Harness, victim: usize, signal: Signal) -> Result<(),
 }
 
 /// Flips one bit inside an event in each of several frames.
-fn flip_event_bits(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<Vec<EventOnDisk>, ChaosError> {
+fn flip_event_bits(
+    harness: &mut Harness,
+    victim: usize,
+    acked_at: Duration,
+) -> Result<Vec<EventOnDisk>, ChaosError> {
     let mut candidates = harness.locate_events(victim, acked_at)?;
     let mut corrupted_events: Vec<EventOnDisk> = Vec::new();
     while corrupted_events.len() < FLIPS_PER_ROUND && !candidates.is_empty() {

@@ -158,7 +158,15 @@ pub fn all_scenarios() -> Vec<Scenario> {
             "it acknowledges nothing with a follower that is not fenced",
             fenced::run,
         ),
-        scenario("figure-kill", "leaders killed 20 times: the time without an ack", failover_time::measure_after_kill),
-        scenario("figure-stop", "leaders stopped 20 times: the time without an ack", failover_time::measure_after_pause),
+        scenario(
+            "figure-kill",
+            "leaders killed 20 times: the time without an ack",
+            failover_time::measure_after_kill,
+        ),
+        scenario(
+            "figure-stop",
+            "leaders stopped 20 times: the time without an ack",
+            failover_time::measure_after_pause,
+        ),
     ]
 }

@@ -55,7 +55,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 /// Sets a clock ten years ahead, across restarts, and then corrects it. With a week of retention, no region may delete
 /// an event.
 pub fn ten_years_ahead(options: RunOptions) -> ScenarioResult {
-    let spec = ClusterSpec { fake_clocks: true, storage_settings: FREQUENT_RETENTION_SETTINGS, ..ClusterSpec::default() };
+    let spec = ClusterSpec {
+        fake_clocks: true,
+        storage_settings: FREQUENT_RETENTION_SETTINGS,
+        ..ClusterSpec::default()
+    };
     Harness::run(options, spec, PublishLoad::default(), |harness| {
         set_week_retention(harness)?;
         for victim in 0..options.rounds(3, 1) as usize {
@@ -132,7 +136,9 @@ fn wait_for_skewed_timestamp(harness: &Harness, offset_secs: i64) -> Result<(), 
         }
         if started.elapsed() > WAIT_TIMEOUT {
             let ahead_ms = latest_timestamp_ms - now;
-            return Err(ChaosError::tool(format!("a clock {offset_secs} s ahead stamps {ahead_ms} ms ahead")));
+            return Err(ChaosError::tool(format!(
+                "a clock {offset_secs} s ahead stamps {ahead_ms} ms ahead"
+            )));
         }
         std::thread::sleep(Duration::from_millis(100));
     }

@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 
 use crate::disk::{WordLocations, find_words};
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, PublishLoad, NodeRead, lane_name, read_node};
+use crate::record::{EntryKind, NodeRead, PublishLoad, lane_name, read_node};
 use crate::scenario::Harness;
 use crate::scenario::harness::STREAM;
 
@@ -84,10 +84,18 @@ impl Harness {
         for entry in self.recorder.entries()? {
             let EntryKind::Ack { id, lane, offset: lane_offset, .. } = entry.what else { continue };
             let event_number = id.strip_prefix("us/0/").and_then(|event_number| event_number.parse().ok());
-            if let (Some(event_number), Some([(file, byte_offset)])) = (event_number, words.get(&id).map(Vec::as_slice))
+            if let (Some(event_number), Some([(file, byte_offset)])) =
+                (event_number, words.get(&id).map(Vec::as_slice))
                 && entry.at < cutoff_micros
             {
-                located_events.push(EventOnDisk { id, event_number, lane, lane_offset, file: file.clone(), file_offset: *byte_offset });
+                located_events.push(EventOnDisk {
+                    id,
+                    event_number,
+                    lane,
+                    lane_offset,
+                    file: file.clone(),
+                    file_offset: *byte_offset,
+                });
             }
         }
         located_events.sort_unstable_by(|a, b| (&a.file, a.file_offset).cmp(&(&b.file, b.file_offset)));

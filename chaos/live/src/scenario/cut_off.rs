@@ -59,7 +59,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 )));
             }
             let healed_at = harness.recorder.elapsed();
-            let (first_restored, paused_first) = if (round / 2) % 2 == 0 { (paused_node, true) } else { (isolated_node, false) };
+            let (first_restored, paused_first) =
+                if (round / 2) % 2 == 0 { (paused_node, true) } else { (isolated_node, false) };
             if paused_first {
                 harness.cluster.node_mut(paused_node).signal(Signal::CONT);
             } else {

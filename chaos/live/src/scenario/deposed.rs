@@ -99,7 +99,11 @@ pub fn stale_frames(options: RunOptions) -> ScenarioResult {
             harness.cluster.node_mut(third_node).signal(Signal::STOP);
             // Let in-flight messages arrive.
             std::thread::sleep(Duration::from_millis(700));
-            harness.cluster.node(old_leader).power_fs()?.slow_syncs(Some((VOLUME_FILE_PATTERN, SLOW_SYNC_DELAY)));
+            harness
+                .cluster
+                .node(old_leader)
+                .power_fs()?
+                .slow_syncs(Some((VOLUME_FILE_PATTERN, SLOW_SYNC_DELAY)));
             harness.cluster.firewall.unblock_all()?;
             harness.log_fault(format!(
                 "{} stands still: {}, which was cut off, is back as the one that {} needs",
@@ -137,7 +141,11 @@ pub fn cut_then_stored(options: RunOptions) -> ScenarioResult {
         for round in 0..options.rounds(6, 1) {
             let deposed = DeposedLeader::depose(harness)?;
             let old_leader = deposed.old_leader;
-            harness.cluster.node(old_leader).power_fs()?.slow_syncs(Some((VOLUME_FILE_PATTERN, BUSY_SYNC_DELAY)));
+            harness
+                .cluster
+                .node(old_leader)
+                .power_fs()?
+                .slow_syncs(Some((VOLUME_FILE_PATTERN, BUSY_SYNC_DELAY)));
             harness.cluster.firewall.unblock_all()?;
             let max_pause_ms = if harness.rng.random_bool(0.5) { 400 } else { 2500 };
             harness.sleep_random(max_pause_ms);

@@ -26,14 +26,20 @@ pub fn run(options: RunOptions) -> ScenarioResult {
         for _ in 0..options.rounds(12, 3) {
             let victim = harness.leader()?;
             let others = harness.other_nodes(victim);
-            let batch =
-                raw_client.build_batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+            let batch = raw_client.build_batch(
+                &harness.recorder,
+                Some(Producer { id, epoch, sequence }),
+                EVENTS_PER_BATCH,
+            );
             sequence += EVENTS_PER_BATCH as i32;
             raw_client.switch_to(harness, victim);
             let original_positions = expect_acked(raw_client.publish(harness, &batch)?)?;
             // Kill the leader at a random point while another batch is in flight.
-            let in_flight =
-                raw_client.build_batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+            let in_flight = raw_client.build_batch(
+                &harness.recorder,
+                Some(Producer { id, epoch, sequence }),
+                EVENTS_PER_BATCH,
+            );
             sequence += EVENTS_PER_BATCH as i32;
             let send_task = raw_client.send(harness, &in_flight)?;
             harness.sleep_random(12);
@@ -50,7 +56,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             )?;
             let retried_positions = retry_until_acked(harness, &raw_client, &in_flight)?;
             if let Some(early_positions) = early_positions {
-                check_same_positions("a retry of what was answered while its leader died", &early_positions, &retried_positions)?;
+                check_same_positions(
+                    "a retry of what was answered while its leader died",
+                    &early_positions,
+                    &retried_positions,
+                )?;
             }
             let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
             harness.log_stall("killed", stall);

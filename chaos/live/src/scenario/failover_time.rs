@@ -64,7 +64,9 @@ fn measure(options: RunOptions, signal: Signal) -> ScenarioResult {
             });
             let mut selected_stalls: Vec<Duration> = selected_stalls.map(|(stall, _)| *stall).collect();
             selected_stalls.sort_unstable();
-            if let (Some(median), Some(max)) = (selected_stalls.get(selected_stalls.len() / 2), selected_stalls.last()) {
+            if let (Some(median), Some(max)) =
+                (selected_stalls.get(selected_stalls.len() / 2), selected_stalls.last())
+            {
                 harness.log_step(format!(
                     "{action}, {label}: {} times, without an ack: median {:.2} s, at most {:.2} s",
                     selected_stalls.len(),

@@ -109,8 +109,12 @@ fn check_move_rejected(harness: &Harness, full_node: usize) -> Result<(), ChaosE
     let movable_shard = shards.into_iter().find(|shard| !shard.members.contains(&node));
     let movable_shard = movable_shard.ok_or_else(|| ChaosError::tool("it has a replica of every shard"))?;
     let (shard, from) = (format!("us/{}", movable_shard.number), movable_shard.members[0].to_string());
-    let endpoints: Vec<String> =
-        harness.cluster.nodes_of(US_REGION).into_iter().map(|index| harness.cluster.endpoint(index)).collect();
+    let endpoints: Vec<String> = harness
+        .cluster
+        .nodes_of(US_REGION)
+        .into_iter()
+        .map(|index| harness.cluster.endpoint(index))
+        .collect();
     let (to, endpoints) = (node.to_string(), endpoints.join(","));
     let arguments =
         ["shard", "move", "--shard", &shard, "--from", &from, "--to", &to, "--endpoint", &endpoints];
@@ -126,7 +130,9 @@ fn free_disk_space(harness: &Harness, index: usize) -> Result<(), ChaosError> {
     harness.cluster.node(index).small_disk()?.remove_ballast()?;
     let free_bytes = harness.cluster.node(index).small_disk()?.free_bytes()?;
     if free_bytes < MIN_FREE_BYTES {
-        return Err(ChaosError::tool(format!("the disk is too small for this load: {free_bytes} bytes are free")));
+        return Err(ChaosError::tool(format!(
+            "the disk is too small for this load: {free_bytes} bytes are free"
+        )));
     }
     harness.log_step(format!("there is room again: {} MiB", free_bytes >> 20));
     Ok(())

@@ -128,7 +128,8 @@ impl Harness {
     /// # Errors
     /// Fails after one minute.
     pub fn wait_acks(&self, ack_count: u64) -> Result<(), ChaosError> {
-        let (target_acks, deadline) = (self.recorder.ack_count() + ack_count, Instant::now() + Duration::from_secs(60));
+        let (target_acks, deadline) =
+            (self.recorder.ack_count() + ack_count, Instant::now() + Duration::from_secs(60));
         while self.recorder.ack_count() < target_acks {
             if Instant::now() > deadline {
                 return Err(ChaosError::violation(format!(
@@ -151,7 +152,12 @@ impl Harness {
     ///
     /// # Errors
     /// Fails on timeout.
-    pub fn wait_region_acks(&self, region: &str, ack_count: u64, timeout: Duration) -> Result<(), ChaosError> {
+    pub fn wait_region_acks(
+        &self,
+        region: &str,
+        ack_count: u64,
+        timeout: Duration,
+    ) -> Result<(), ChaosError> {
         let (target_acks, deadline) = (self.region_acks(region) + ack_count, Instant::now() + timeout);
         while self.region_acks(region) < target_acks {
             if Instant::now() > deadline {
@@ -254,7 +260,9 @@ impl Harness {
             verdict.breaches.push("no node ever reported the end of the stream".to_owned());
         }
         if consumed_events < stored_events {
-            verdict.breaches.push(format!("consumers were given {consumed_events} of {stored_events} events"));
+            verdict
+                .breaches
+                .push(format!("consumers were given {consumed_events} of {stored_events} events"));
         }
         Ok(verdict)
     }

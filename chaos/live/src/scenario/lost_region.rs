@@ -20,7 +20,9 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.cluster.kill(&[victim])?;
             harness.log_fault(format!("{region} is lost"));
             harness.cluster.relay.update_region(region_number, |profile| profile.is_up = true);
-            for other_region in harness.cluster.regions().to_vec().iter().filter(|other_region| **other_region != region) {
+            for other_region in
+                harness.cluster.regions().to_vec().iter().filter(|other_region| **other_region != region)
+            {
                 harness.wait_region_acks(other_region, 100, Duration::from_secs(20))?;
             }
             std::thread::sleep(Duration::from_secs(if options.short { 2 } else { 15 }));

@@ -34,7 +34,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let acked_at = harness.wait_applied(8 * MIN_EVENTS_AFTER as u64)?;
             harness.sleep_random(500);
             let extents_before = harness.extents(victim)?;
-            harness.cluster.node_mut(victim).signal(if is_graceful_stop { Signal::TERM } else { Signal::KILL });
+            harness.cluster.node_mut(victim).signal(if is_graceful_stop {
+                Signal::TERM
+            } else {
+                Signal::KILL
+            });
             harness.cluster.node_mut(victim).wait_exit(EXIT_TIMEOUT)?;
             let later_event = corrupt_middle(harness, victim, acked_at)?;
             // A single-node region can serve by itself, so isolate it at first to prevent repair.
@@ -135,7 +139,8 @@ fn corrupt_middle(
     }
     let first_corrupted = &events[harness.rng.random_range(events.len() / 8..events.len() / 2)];
     let intact_event = &events[events.len() - MIN_EVENTS_AFTER];
-    let max_bytes = usize::try_from(intact_event.file_offset - first_corrupted.file_offset).unwrap_or(usize::MAX);
+    let max_bytes =
+        usize::try_from(intact_event.file_offset - first_corrupted.file_offset).unwrap_or(usize::MAX);
     let bytes = harness.rng.random_range(MIN_CORRUPT_BYTES..=MAX_CORRUPT_BYTES).min(max_bytes);
     overwrite_random(&first_corrupted.file, first_corrupted.file_offset, bytes, &mut harness.rng)?;
     let end = first_corrupted.file_offset + bytes as u64;

@@ -50,7 +50,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let healed_at = harness.recorder.elapsed();
             let epochs_after = harness.wait_healthy()?.epochs();
             let recovery_stall = harness.wait_acks_resume(healed_at, Duration::from_secs(30))?;
-            let increases = epochs_after.iter().map(|(shard, epoch)| epoch - epochs_before.get(shard).unwrap_or(epoch));
+            let increases =
+                epochs_after.iter().map(|(shard, epoch)| epoch - epochs_before.get(shard).unwrap_or(epoch));
             let (max_increase, changed_shards) =
                 (increases.clone().max().unwrap_or(0), increases.filter(|increase| *increase > 0).count());
             harness.log_step(format!(

@@ -37,10 +37,13 @@ impl Harness {
         for index in indices {
             let loss = self.random_loss();
             let power_fs = self.cluster.node(*index).power_fs()?;
-            let (volume_bytes, total_bytes) = (power_fs.unsynced_bytes(VOLUME_FILE_PATTERN), power_fs.unsynced_bytes(""));
+            let (volume_bytes, total_bytes) =
+                (power_fs.unsynced_bytes(VOLUME_FILE_PATTERN), power_fs.unsynced_bytes(""));
             power_fs.lose_power(loss)?;
             let name = &self.cluster.node(*index).name;
-            self.log_fault(format!("power lost on {name}: {total_bytes} bytes, {volume_bytes} of the volume, {loss:?}"));
+            self.log_fault(format!(
+                "power lost on {name}: {total_bytes} bytes, {volume_bytes} of the volume, {loss:?}"
+            ));
         }
         Ok(())
     }
@@ -104,7 +107,11 @@ fn cut_power_after_acks(options: RunOptions, spec: ClusterSpec) -> ScenarioResul
         for _ in 0..options.rounds(8, 2) {
             // Delay syncs, because a disk with no write in progress has nothing to lose.
             for index in &all_nodes {
-                harness.cluster.node(*index).power_fs()?.slow_syncs(Some((VOLUME_FILE_PATTERN, NORMAL_SYNC_DELAY)));
+                harness
+                    .cluster
+                    .node(*index)
+                    .power_fs()?
+                    .slow_syncs(Some((VOLUME_FILE_PATTERN, NORMAL_SYNC_DELAY)));
             }
             harness.sleep_random(700);
             harness.wait_acks(1)?;
@@ -156,8 +163,10 @@ pub fn before_sync(options: RunOptions) -> ScenarioResult {
             if unsynced_bytes == 0 {
                 return Err(ChaosError::tool("a node that was killed within a sync left nothing unsynced"));
             }
-            harness
-                .log_fault(format!("{} killed before its sync: {unsynced_bytes} bytes in the page cache", region));
+            harness.log_fault(format!(
+                "{} killed before its sync: {unsynced_bytes} bytes in the page cache",
+                region
+            ));
             harness.restart(&[victim])?;
             // Everything that the node serves and acknowledges now must survive losing the page cache.
             harness.wait_region_acks(&region, 5, Duration::from_secs(60))?;
@@ -178,14 +187,16 @@ pub fn before_sync_replicated(options: RunOptions) -> ScenarioResult {
         for round in 0..options.rounds(4, 1) as usize {
             harness.wait_healthy()?;
             let spared_node = us_nodes[round % us_nodes.len()];
-            let victims: Vec<usize> = us_nodes.iter().copied().filter(|index| *index != spared_node).collect();
+            let victims: Vec<usize> =
+                us_nodes.iter().copied().filter(|index| *index != spared_node).collect();
             harness.sleep_random(300);
             for victim in &victims {
                 harness.kill_during_volume_sync(*victim)?;
             }
             let mut unsynced_bytes = 0;
             for victim in &victims {
-                unsynced_bytes += harness.cluster.node(*victim).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
+                unsynced_bytes +=
+                    harness.cluster.node(*victim).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
             }
             harness.log_fault(format!(
                 "two of three killed before their sync: {unsynced_bytes} bytes in the page caches"

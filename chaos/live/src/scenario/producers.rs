@@ -27,7 +27,9 @@ pub(super) fn check_same_positions(
     if original_positions == retried_positions {
         Ok(())
     } else {
-        Err(ChaosError::violation(format!("{label}: first at {original_positions:?}, then at {retried_positions:?}")))
+        Err(ChaosError::violation(format!(
+            "{label}: first at {original_positions:?}, then at {retried_positions:?}"
+        )))
     }
 }
 
@@ -45,7 +47,11 @@ pub fn retry(options: RunOptions) -> ScenarioResult {
             let batch = raw_client.build_batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
             let original_positions = expect_acked(raw_client.publish(harness, &batch)?)?;
-            check_same_positions("a retry at once", &original_positions, &expect_acked(raw_client.publish(harness, &batch)?)?)?;
+            check_same_positions(
+                "a retry at once",
+                &original_positions,
+                &expect_acked(raw_client.publish(harness, &batch)?)?,
+            )?;
             harness.cluster.kill(&[us_node])?;
             if round % 2 == 1 {
                 harness.cluster.node(us_node).power_fs()?.lose_power(PowerLoss::All)?;
@@ -62,7 +68,8 @@ pub fn retry(options: RunOptions) -> ScenarioResult {
             let batch = raw_client.build_batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
             block_volume_sync(harness, us_node)?;
-            let (original, duplicate) = (raw_client.send(harness, &batch)?, raw_client.send(harness, &batch)?);
+            let (original, duplicate) =
+                (raw_client.send(harness, &batch)?, raw_client.send(harness, &batch)?);
             harness.log_fault("a retry meets its original");
             std::thread::sleep(Duration::from_secs(1));
             if original.is_finished() || duplicate.is_finished() {
@@ -124,8 +131,11 @@ pub fn older_epoch(options: RunOptions) -> ScenarioResult {
         for round in 0..options.rounds(4, 1) {
             let (id, epoch) = raw_client.init_producer(harness)?;
             let send = |harness: &Harness, epoch, sequence| {
-                let batch =
-                    raw_client.build_batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+                let batch = raw_client.build_batch(
+                    &harness.recorder,
+                    Some(Producer { id, epoch, sequence }),
+                    EVENTS_PER_BATCH,
+                );
                 raw_client.publish(harness, &batch)
             };
             expect_acked(send(harness, epoch, 0)?)?;

@@ -89,8 +89,9 @@ impl RawClient {
         events: u64,
     ) -> Batch {
         let first_number = self.next_event_number.fetch_add(events, Ordering::Relaxed);
-        let event_ids: Vec<String> =
-            (first_number..first_number + events).map(|number| format!("{}/{number}", self.publisher_name)).collect();
+        let event_ids: Vec<String> = (first_number..first_number + events)
+            .map(|number| format!("{}/{number}", self.publisher_name))
+            .collect();
         for id in &event_ids {
             recorder.record(EntryKind::Call { id: id.clone(), key: String::new() });
         }
@@ -139,7 +140,11 @@ impl RawClient {
         let mut tasks = Vec::new();
         for number in 0..events {
             let publisher_name = format!("{}-{partition}-{number}", self.publisher_name);
-            let publisher = Self { endpoint: self.endpoint.clone(), publisher_name, next_event_number: AtomicU64::new(0) };
+            let publisher = Self {
+                endpoint: self.endpoint.clone(),
+                publisher_name,
+                next_event_number: AtomicU64::new(0),
+            };
             let batch = publisher.batch_for_partition(&harness.recorder, partition, None, 1);
             let (client, recorder) = (EventServiceClient::new(channel.clone()), harness.recorder.clone());
             tasks.push(

@@ -20,13 +20,15 @@ pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
         for (region_a, region_b) in [(1, 2), (2, 3), (3, 1)].into_iter().take(options.rounds(3, 1) as usize) {
             let names = [harness.region_name(region_a), harness.region_name(region_b)];
-            let reconnects_before = [harness.direct_reconnects(region_b), harness.direct_reconnects(region_a)];
+            let reconnects_before =
+                [harness.direct_reconnects(region_b), harness.direct_reconnects(region_a)];
             for (from, to) in [(region_a, region_b), (region_b, region_a)] {
                 harness.cluster.relay.update(from, to, |profile| profile.is_up = false);
             }
             harness.log_fault(format!("nothing passes between {} and {}", names[0], names[1]));
             let started = Instant::now();
-            let packets_before = harness.cluster.relay.stats(region_a, region_b).passed_packets + harness.cluster.relay.stats(region_b, region_a).passed_packets;
+            let packets_before = harness.cluster.relay.stats(region_a, region_b).passed_packets
+                + harness.cluster.relay.stats(region_b, region_a).passed_packets;
             // Only events published from now on prove that relaying works.
             let first_numbers = [harness.sent_count(&names[0]), harness.sent_count(&names[1])];
             for (index, number) in first_numbers.into_iter().enumerate() {
@@ -39,8 +41,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 let deadline = Instant::now() + Duration::from_secs(5);
                 harness.wait_consumed(&names[1 - index], &names[index], number, deadline)?;
             }
-            let packets_after =
-                harness.cluster.relay.stats(region_a, region_b).passed_packets + harness.cluster.relay.stats(region_b, region_a).passed_packets;
+            let packets_after = harness.cluster.relay.stats(region_a, region_b).passed_packets
+                + harness.cluster.relay.stats(region_b, region_a).passed_packets;
             if packets_after != packets_before {
                 return Err(ChaosError::tool("packets passed a link that is cut"));
             }
@@ -49,7 +51,9 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             }
             harness.log_step("healed");
             let healed_at = Instant::now();
-            for (region, reconnect_count) in [(region_b, reconnects_before[0]), (region_a, reconnects_before[1])] {
+            for (region, reconnect_count) in
+                [(region_b, reconnects_before[0]), (region_a, reconnects_before[1])]
+            {
                 while harness.direct_reconnects(region) == reconnect_count {
                     if healed_at.elapsed() > DIRECT_LINK_TIMEOUT {
                         return Err(ChaosError::violation(format!(
@@ -60,8 +64,10 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                     std::thread::sleep(Duration::from_millis(100));
                 }
             }
-            harness
-                .log_step(format!("both have them from their origins again after {:.1?}", healed_at.elapsed()));
+            harness.log_step(format!(
+                "both have them from their origins again after {:.1?}",
+                healed_at.elapsed()
+            ));
         }
         Ok(())
     })

@@ -34,40 +34,45 @@ enum AdminRequest {
 
 /// Drains nodes and moves single replicas.
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, ClusterSpec::quorum(NODE_COUNT, DiskKind::Plain), PublishLoad::default(), |harness| {
-        for round in 0..options.rounds(8, 1) {
-            let victim = harness.cluster.nodes_of(US_REGION)[round as usize % 4];
-            let name = harness.node_name(victim);
-            let start_time = harness.recorder.elapsed();
-            let leadership = harness.wait_healthy()?;
-            let replicas = replica_count(&leadership, victim);
-            submit(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: false })?;
-            harness.log_fault(format!("{name}, which holds {replicas} shards, is drained"));
-            if round % 2 == 1 {
-                // Kill a node other than the drained one, so that each set keeps a majority.
-                let others = harness.other_nodes(victim);
-                let killed_node =
-                    *others.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("no other node"))?;
-                harness.sleep_random(1500);
-                harness.cluster.kill(&[killed_node])?;
-                harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed_node)));
-                harness.sleep_random(1500);
-                harness.restart(&[killed_node])?;
+    Harness::run(
+        options,
+        ClusterSpec::quorum(NODE_COUNT, DiskKind::Plain),
+        PublishLoad::default(),
+        |harness| {
+            for round in 0..options.rounds(8, 1) {
+                let victim = harness.cluster.nodes_of(US_REGION)[round as usize % 4];
+                let name = harness.node_name(victim);
+                let start_time = harness.recorder.elapsed();
+                let leadership = harness.wait_healthy()?;
+                let replicas = replica_count(&leadership, victim);
+                submit(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: false })?;
+                harness.log_fault(format!("{name}, which holds {replicas} shards, is drained"));
+                if round % 2 == 1 {
+                    // Kill a node other than the drained one, so that each set keeps a majority.
+                    let others = harness.other_nodes(victim);
+                    let killed_node =
+                        *others.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("no other node"))?;
+                    harness.sleep_random(1500);
+                    harness.cluster.kill(&[killed_node])?;
+                    harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed_node)));
+                    harness.sleep_random(1500);
+                    harness.restart(&[killed_node])?;
+                }
+                let started = Instant::now();
+                wait_for_leadership(harness, "the drained node still holds shards", |leadership| {
+                    replica_count(leadership, victim) == 0
+                })?;
+                harness.log_step(format!("it holds nothing after {:.1?}", started.elapsed()));
+                submit(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: true })?;
+                for _ in 0..options.rounds(4, 2) {
+                    move_one_replica(harness)?;
+                }
+                let stall = harness.wait_acks_resume(start_time, Duration::from_secs(30))?;
+                harness.log_stall("in all of it", stall);
             }
-            let started = Instant::now();
-            wait_for_leadership(harness, "the drained node still holds shards", |leadership| {
-                replica_count(leadership, victim) == 0
-            })?;
-            harness.log_step(format!("it holds nothing after {:.1?}", started.elapsed()));
-            submit(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: true })?;
-            for _ in 0..options.rounds(4, 2) {
-                move_one_replica(harness)?;
-            }
-            let stall = harness.wait_acks_resume(start_time, Duration::from_secs(30))?;
-            harness.log_stall("in all of it", stall);
-        }
-        retire_one_node(harness)
-    })
+            retire_one_node(harness)
+        },
+    )
 }
 
 /// Drains and retires one node, so that each remaining node has every shard for the final comparison. A node that has
@@ -111,11 +116,15 @@ pub fn three_to_five(options: RunOptions) -> ScenarioResult {
                     harness.sleep_random(3000);
                     harness.restart(&[killed_node])?;
                 }
-                wait_for_leadership(harness, "a shard has not as many replicas as it should", |leadership| {
-                    let mut rows = leadership.reports.values().flatten();
-                    leadership.reports.len() == MAX_REPLICAS as usize
-                        && rows.all(|row| row.members.len() == replicas as usize && !row.changing)
-                })?;
+                wait_for_leadership(
+                    harness,
+                    "a shard has not as many replicas as it should",
+                    |leadership| {
+                        let mut rows = leadership.reports.values().flatten();
+                        leadership.reports.len() == MAX_REPLICAS as usize
+                            && rows.all(|row| row.members.len() == replicas as usize && !row.changing)
+                    },
+                )?;
                 harness.log_step(format!("they have, after {:.1?}", started.elapsed()));
             }
             let stall = harness.wait_acks_resume(start_time, Duration::from_secs(30))?;

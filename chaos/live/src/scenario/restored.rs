@@ -53,31 +53,36 @@ fn cluster_spec(spare_nodes: u8) -> ClusterSpec {
 
 /// Loses two disks and restores the region under load, then repeats this in the next incarnation.
 pub fn under_load(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, cluster_spec(RESTORE_ROUNDS * LOST_DISKS as u8), PublishLoad::default(), |harness| {
-        let mut lost_nodes = Vec::new();
-        for round in 0..options.rounds(RESTORE_ROUNDS.into(), 1) {
-            let mut nodes = harness.cluster.nodes_of(US_REGION);
-            if round == 0 {
-                nodes.shuffle(&mut harness.rng);
+    Harness::run(
+        options,
+        cluster_spec(RESTORE_ROUNDS * LOST_DISKS as u8),
+        PublishLoad::default(),
+        |harness| {
+            let mut lost_nodes = Vec::new();
+            for round in 0..options.rounds(RESTORE_ROUNDS.into(), 1) {
+                let mut nodes = harness.cluster.nodes_of(US_REGION);
+                if round == 0 {
+                    nodes.shuffle(&mut harness.rng);
+                }
+                // Later rounds lose the nodes that were added in the previous one.
+                let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISKS))?;
+                add_spares(harness)?;
+                let started = Instant::now();
+                let (first_output, second_output) = restore_concurrently(harness, &loss)?;
+                if !first_output.success && !second_output.success {
+                    return Err(ChaosError::violation(format!(
+                        "it is not restored: {}\n{}",
+                        first_output.text, second_output.text
+                    )));
+                }
+                check_new_incarnation(harness, &loss, started)?;
+                lost_nodes.extend(loss.lost_nodes.iter().copied());
+                // Include the disks lost in earlier rounds.
+                check_old_disks_rejected(harness, &lost_nodes)?;
             }
-            // Later rounds lose the nodes that were added in the previous one.
-            let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISKS))?;
-            add_spares(harness)?;
-            let started = Instant::now();
-            let (first_output, second_output) = restore_concurrently(harness, &loss)?;
-            if !first_output.success && !second_output.success {
-                return Err(ChaosError::violation(format!(
-                    "it is not restored: {}\n{}",
-                    first_output.text, second_output.text
-                )));
-            }
-            check_new_incarnation(harness, &loss, started)?;
-            lost_nodes.extend(loss.lost_nodes.iter().copied());
-            // Include the disks lost in earlier rounds.
-            check_old_disks_rejected(harness, &lost_nodes)?;
-        }
-        Ok(())
-    })
+            Ok(())
+        },
+    )
 }
 
 /// Loses two disks while the WAN is down, so the restore must wait until the catalog is reachable.
@@ -153,7 +158,12 @@ fn lose_disks(harness: &mut Harness, lost_nodes: Vec<usize>) -> Result<DiskLoss,
     }
     let events: usize = surviving_events.values().map(Vec::len).sum();
     harness.log_step(format!("{events} events of {origin} are held by somebody who is left"));
-    harness.accepted_losses.push(AcceptedLoss { origin, region: "us".to_owned(), surviving_events, ended_at_micros });
+    harness.accepted_losses.push(AcceptedLoss {
+        origin,
+        region: "us".to_owned(),
+        surviving_events,
+        ended_at_micros,
+    });
     Ok(DiskLoss { lost_nodes, incarnation, surviving_events: survivor_lanes })
 }
 
@@ -340,9 +350,9 @@ fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instan
     }
     match first_ack {
         None => Ok(()),
-        Some(first_ack) => {
-            Err(ChaosError::violation(format!("{acked_count} events are acknowledged, the first by {first_ack}")))
-        }
+        Some(first_ack) => Err(ChaosError::violation(format!(
+            "{acked_count} events are acknowledged, the first by {first_ack}"
+        ))),
     }
 }
 
@@ -359,8 +369,11 @@ enum Workaround {
 
 fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround) -> Result<(), ChaosError> {
     harness.log_fault(format!("the operator tries {workaround:?}"));
-    let nodes =
-        if matches!(workaround, Workaround::NewNodes) { unused_spares(harness) } else { loss.lost_nodes.clone() };
+    let nodes = if matches!(workaround, Workaround::NewNodes) {
+        unused_spares(harness)
+    } else {
+        loss.lost_nodes.clone()
+    };
     for index in &nodes {
         let data_dir = harness.cluster.node(*index).data_dir();
         match workaround {

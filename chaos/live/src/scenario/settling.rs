@@ -17,7 +17,8 @@ use crate::scenario::quorum::US_REGION;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Path patterns of the syncs during which the node crashes, in turn. `None` is a random point.
-const CRASH_POINTS: [Option<&str>; 4] = [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILE_PATTERN), None];
+const CRASH_POINTS: [Option<&str>; 4] =
+    [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILE_PATTERN), None];
 /// Storage settings that make a node settle (compact) a file as soon as any of its data is deleted.
 const IMMEDIATE_SETTLING: &[(&str, &str)] =
     &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
@@ -30,7 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    let spec = ClusterSpec { storage_settings: IMMEDIATE_SETTLING, ..ClusterSpec::quorum(1, DiskKind::PowerLoss) };
+    let spec =
+        ClusterSpec { storage_settings: IMMEDIATE_SETTLING, ..ClusterSpec::quorum(1, DiskKind::PowerLoss) };
     Harness::run(options, spec, PublishLoad::default(), |harness| {
         let trimmed_stream = TrimmedStream::start(harness)?;
         for round in 0..options.rounds(16, 6) as usize {
@@ -118,7 +120,8 @@ impl TrimmedStream {
         })??;
         let recorder = Recorder::create(&harness.cluster.path("short.jsonl"))?;
         let load = PublishLoad { events_per_sec: 400, padding_bytes: 500, ..PublishLoad::default() };
-        let publisher = RecordingPublisher::start(&harness.cluster, &recorder, US_REGION, 0, TRIMMED_STREAM, load)?;
+        let publisher =
+            RecordingPublisher::start(&harness.cluster, &recorder, US_REGION, 0, TRIMMED_STREAM, load)?;
         Ok(Self { publisher, recorder })
     }
 
@@ -162,7 +165,9 @@ fn check_newest_present(
             stored.get(lane).into_iter().flatten().map(|row| (row.offset, row.id.as_str())).collect();
         let first_offset = stored.first_key_value().map(|(first_offset, _)| *first_offset);
         let Some(first_offset) = first_offset.filter(|first_offset| *first_offset > 0) else {
-            return Err(ChaosError::violation(format!("{lane} of {TRIMMED_STREAM} begins at {first_offset:?}")));
+            return Err(ChaosError::violation(format!(
+                "{lane} of {TRIMMED_STREAM} begins at {first_offset:?}"
+            )));
         };
         let is_missing = |(offset, id): &(&u64, &String)| stored.get(*offset) != Some(&id.as_str());
         // The last acknowledged event must always be present.

@@ -34,8 +34,15 @@ impl Harness {
         for index in 0..self.cluster.node_count() {
             let node = self.cluster.node(index);
             let bound_bytes = self.cluster.metric(index, "meridian_memory_bound_bytes", "");
-            let (Some(resident_bytes), Some(bound_bytes)) = (node.resident_bytes(), bound_bytes) else { continue };
-            self.log_step(format!("{} holds {} of {} MiB", node.name, resident_bytes >> 20, bound_bytes as u64 >> 20));
+            let (Some(resident_bytes), Some(bound_bytes)) = (node.resident_bytes(), bound_bytes) else {
+                continue;
+            };
+            self.log_step(format!(
+                "{} holds {} of {} MiB",
+                node.name,
+                resident_bytes >> 20,
+                bound_bytes as u64 >> 20
+            ));
             if resident_bytes as f64 > bound_bytes {
                 return Err(ChaosError::violation(format!(
                     "{} holds {resident_bytes} bytes, bounded by {bound_bytes}",

@@ -25,7 +25,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 if is_formatted {
                     harness.cluster.format(victim)?;
                 }
-                harness.log_fault(format!("{name} starts on a disk that is wiped, formatted: {is_formatted}"));
+                harness
+                    .log_fault(format!("{name} starts on a disk that is wiped, formatted: {is_formatted}"));
                 check_rejected(harness, victim)?;
                 std::fs::remove_dir_all(&data_dir).context(data_dir.display())?;
             }

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use meridian_chaos_live::disk::{PowerLossFs, PowerLoss, ReleaseMode, SmallDisk};
+use meridian_chaos_live::disk::{PowerLoss, PowerLossFs, ReleaseMode, SmallDisk};
 use meridian_chaos_live::{HostLock, or_skip, print_line};
 
 const O_DIRECT: i32 = 0o40000;
@@ -62,7 +62,7 @@ fn power_loss_keeps_only_synced_data() {
 
 #[test]
 fn file_names_are_durable_only_after_directory_sync() {
-    let Some((_lock, _dir, disk)) = mount_power_fs("names_are_durable_only_after_directory_sync") else {
+    let Some((_lock, _dir, disk)) = mount_power_fs("file_names_are_durable_only_after_directory_sync") else {
         return;
     };
     let path_of = |name: &str| disk.path().join(name);

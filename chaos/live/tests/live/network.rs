@@ -132,7 +132,9 @@ fn wan_matches_its_profile() {
 
 #[test]
 fn network_partition_is_one_way_and_heals() {
-    let Some((_lock, _namespaces, relay)) = or_skip("partition_is_one_way_and_heals", start_network()) else {
+    let Some((_lock, _namespaces, relay)) =
+        or_skip("network_partition_is_one_way_and_heals", start_network())
+    else {
         return;
     };
     let mut firewall = Firewall::default();
@@ -144,7 +146,7 @@ fn network_partition_is_one_way_and_heals() {
         server.recv(&mut [0; 8]).is_ok()
     };
     let result = firewall.block(NetHost::node_address(1, 1), REGION_2_NODE, BlockMode::Drop);
-    if or_skip("partition_is_one_way_and_heals", result).is_none() {
+    if or_skip("network_partition_is_one_way_and_heals", result).is_none() {
         return;
     }
     assert!(!is_delivered(REGION_1_NODE, 1, REGION_2_NODE, 2), "cut");
@@ -153,13 +155,16 @@ fn network_partition_is_one_way_and_heals() {
     firewall.unblock(NetHost::node_address(1, 1), REGION_2_NODE).unwrap();
     assert!(is_delivered(REGION_1_NODE, 1, REGION_2_NODE, 2), "healed");
 
-    let _listener = in_namespace(REGION_2_NODE, || Ok(TcpListener::bind(address(REGION_2_NODE, 2))?)).unwrap();
-    let mut open_connection = in_namespace(REGION_1_NODE, || Ok(TcpStream::connect(address(REGION_2_NODE, 2))?)).unwrap();
+    let _listener =
+        in_namespace(REGION_2_NODE, || Ok(TcpListener::bind(address(REGION_2_NODE, 2))?)).unwrap();
+    let mut open_connection =
+        in_namespace(REGION_1_NODE, || Ok(TcpStream::connect(address(REGION_2_NODE, 2))?)).unwrap();
     // Wait for the last handshake packet to arrive.
     std::thread::sleep(Duration::from_millis(100));
     firewall.block(NetHost::node_address(1, 1), REGION_2_NODE, BlockMode::Reset).unwrap();
     let started = Instant::now();
-    let connect_result = in_namespace(REGION_1_NODE, || Ok(TcpStream::connect(address(REGION_2_NODE, 2)).map(drop)));
+    let connect_result =
+        in_namespace(REGION_1_NODE, || Ok(TcpStream::connect(address(REGION_2_NODE, 2)).map(drop)));
     let connect_result = connect_result.unwrap().unwrap_err().kind();
     assert_eq!(connect_result, ErrorKind::ConnectionRefused);
     assert!(started.elapsed() < Duration::from_secs(1), "a reset must arrive immediately");
@@ -174,7 +179,10 @@ fn network_partition_is_one_way_and_heals() {
 
     // A WAN outage blocks both directions and can be healed.
     relay.update_all(|profile| profile.is_up = false);
-    assert!(!is_delivered(REGION_1_NODE, 1, REGION_2_NODE, 2) && !is_delivered(REGION_2_NODE, 2, REGION_1_NODE, 1));
+    assert!(
+        !is_delivered(REGION_1_NODE, 1, REGION_2_NODE, 2)
+            && !is_delivered(REGION_2_NODE, 2, REGION_1_NODE, 1)
+    );
     relay.update_all(|profile| profile.is_up = true);
     assert!(is_delivered(REGION_1_NODE, 1, REGION_2_NODE, 2));
     assert!(relay.stats(1, 2).dropped_packets > 0 && relay.stats(1, 2).passed_packets > 0);

@@ -12,8 +12,10 @@ use meridian_chaos_live::{or_skip, print_line};
 use rand::RngExt as _;
 
 fn assert_scenario_passes(name: &str) {
-    let scenario =
-        all_scenarios().into_iter().find(|scenario| scenario.name == name).expect("the scenario is in the catalogue");
+    let scenario = all_scenarios()
+        .into_iter()
+        .find(|scenario| scenario.name == name)
+        .expect("the scenario is in the catalogue");
     let seed = std::env::var("MERIDIAN_SEED").ok().and_then(|text| text.parse().ok());
     let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
     print_line(&format!("{name}: MERIDIAN_SEED={seed}"));

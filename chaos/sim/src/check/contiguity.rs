@@ -18,8 +18,8 @@ pub struct ContiguityChecker {
 impl ContiguityChecker {
     /// Checks that an appended frame follows `previous` in both seq and chain hash.
     pub fn check_append(node: NodeId, previous: Option<&Frame>, frame: &Frame) -> Result<(), String> {
-        let (last_seq, chain_hash) =
-            previous.map_or((Seq::ZERO, ChainHash::GENESIS), |frame| (frame.header.seq, frame.header.chain_hash));
+        let (last_seq, chain_hash) = previous
+            .map_or((Seq::ZERO, ChainHash::GENESIS), |frame| (frame.header.seq, frame.header.chain_hash));
         if frame.header.seq == last_seq.next() && frame.follows(chain_hash) {
             return Ok(());
         }
@@ -52,7 +52,8 @@ impl ContiguityChecker {
         if !view.producer_id().is_some() {
             return Ok(());
         }
-        let (producer_id, epoch, base_sequence) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
+        let (producer_id, epoch, base_sequence) =
+            (view.producer_id(), view.producer_epoch(), view.base_sequence());
         // After a region restore, a producer continues its old sequence, so any first sequence is accepted.
         // `incarnations.rs` checks for duplicates across incarnations.
         let first_sequence = if lane.origin.incarnation.0 > 1 { base_sequence } else { 0 };

@@ -46,7 +46,9 @@ impl Cursors {
             self.delivered_events += u64::from(header.events);
         }
         if !frames.is_empty() && *next_offset > lane_end {
-            return Err(format!("consumer {consumer} was given {lane} up to {next_offset}, which ends at {lane_end}"));
+            return Err(format!(
+                "consumer {consumer} was given {lane} up to {next_offset}, which ends at {lane_end}"
+            ));
         }
         Ok(())
     }

@@ -44,8 +44,9 @@ pub fn check_recovery(
         if synced_log.doubt_from.is_some() && in_flight_log.doubt_from.is_some() {
             return fail("its doubt is forgotten");
         }
-        let matches_log =
-            |log: &&StoredLog| log.matches(frames, if promise_unknown { log.promised_epoch } else { promised_epoch });
+        let matches_log = |log: &&StoredLog| {
+            log.matches(frames, if promise_unknown { log.promised_epoch } else { promised_epoch })
+        };
         return match [synced_log, in_flight_log].iter().any(matches_log) {
             true => Ok(()),
             false => fail("it lacks something, and is sure"),
@@ -56,7 +57,8 @@ pub fn check_recovery(
     let frame_at = |seq: Seq| usize::try_from(seq.0).ok().and_then(|n| frames.get(n.checked_sub(1)?));
     let matches_trusted_prefix = |log: &&StoredLog| {
         trusted_end == Seq::ZERO
-            || frame_at(trusted_end).is_some_and(|frame| log.chain_hash(trusted_end) == Some(frame.header.chain_hash))
+            || frame_at(trusted_end)
+                .is_some_and(|frame| log.chain_hash(trusted_end) == Some(frame.header.chain_hash))
     };
     if [synced_log, in_flight_log].iter().any(matches_trusted_prefix) {
         return Ok(());

@@ -30,7 +30,13 @@ impl DurableMarks {
         }
         Err(format!(
             "node {} shows shard {} as durable in region {} up to {} under {:?}, but received {} under {:?}",
-            key.0, key.2, key.3, reported_mark.seq, reported_mark.incarnation_and_epoch, newest_mark.1, newest_mark.0
+            key.0,
+            key.2,
+            key.3,
+            reported_mark.seq,
+            reported_mark.incarnation_and_epoch,
+            newest_mark.1,
+            newest_mark.0
         ))
     }
 }

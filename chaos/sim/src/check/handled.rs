@@ -48,9 +48,12 @@ impl HandledEvents {
     pub fn check_stored_cursor(&self, cursor: &Cursor) -> Result<(), String> {
         self.check_handled_before(cursor, |_| false)
             .map_err(|reason| format!("{reason}, which is committed"))?;
-        let is_behind = |(lane, next_offset): &(&Lane, &Offset)| cursor.next(lane.origin, lane.partition) < **next_offset;
+        let is_behind =
+            |(lane, next_offset): &(&Lane, &Offset)| cursor.next(lane.origin, lane.partition) < **next_offset;
         match self.acked_offsets.iter().find(is_behind) {
-            Some((lane, next_offset)) => Err(format!("{next_offset} of {lane} was acknowledged, and the log has less")),
+            Some((lane, next_offset)) => {
+                Err(format!("{next_offset} of {lane} was acknowledged, and the log has less"))
+            }
             None => Ok(()),
         }
     }

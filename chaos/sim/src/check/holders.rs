@@ -30,7 +30,8 @@ impl OwnershipChecker {
     pub fn check_lease(&mut self, new_lease: Lease) -> Result<(), String> {
         let conflicts = |existing_lease: &&Lease| {
             existing_lease.expires_at_ms > new_lease.granted_at_ms
-                && (existing_lease.position == new_lease.position || existing_lease.key.is_some() && existing_lease.key == new_lease.key)
+                && (existing_lease.position == new_lease.position
+                    || existing_lease.key.is_some() && existing_lease.key == new_lease.key)
         };
         if let Some(existing_lease) = self.leases.values().find(conflicts) {
             return Err(format!("{new_lease:?} is given while a worker has {existing_lease:?}"));
@@ -48,7 +49,8 @@ impl OwnershipChecker {
 
     /// Removes a lease after its worker has reported the event's outcome.
     pub fn end_lease(&mut self, position: EventPosition, lease_id: u64) {
-        self.leases.retain(|leased_position, lease| (*leased_position, lease.lease_id) != (position, lease_id));
+        self.leases
+            .retain(|leased_position, lease| (*leased_position, lease.lease_id) != (position, lease_id));
     }
 
     /// Forgets leases granted before the clock jumped forward at `jump_time_ms`, because a new coordinator cannot know

@@ -34,10 +34,12 @@ pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)
             if !view.producer_id().is_some() {
                 continue;
             }
-            let (id, epoch, base_sequence) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
+            let (id, epoch, base_sequence) =
+                (view.producer_id(), view.producer_epoch(), view.base_sequence());
             let batch_key = (shard.origin.region, header.partition, id, epoch, base_sequence);
-            if let Some((earlier_shard, seq)) =
-                reported_batches.get(&batch_key).filter(|(earlier_shard, _)| earlier_shard.origin != shard.origin)
+            if let Some((earlier_shard, seq)) = reported_batches
+                .get(&batch_key)
+                .filter(|(earlier_shard, _)| earlier_shard.origin != shard.origin)
             {
                 return Err(format!(
                     "the batch of producer {id} in epoch {epoch} with sequence {base_sequence} is frame {seq} of shard {earlier_shard}, and frame {} of shard {shard}: a twin",

@@ -40,5 +40,7 @@ pub fn check_epoch(
     if epoch >= promised_epoch {
         return Ok(());
     }
-    Err(format!("node {node} {action} in epoch {epoch} of shard {shard} after it has promised {promised_epoch}"))
+    Err(format!(
+        "node {node} {action} in epoch {epoch} of shard {shard} after it has promised {promised_epoch}"
+    ))
 }

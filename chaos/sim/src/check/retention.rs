@@ -51,8 +51,12 @@ impl RetentionChecker {
                 .max_age
                 .is_none_or(|age| u128::from(batch.appended_at.0) + age.as_millis() > u128::from(now.0));
             let within_size = policy.retained_bytes.is_none_or(|max_bytes| newer_bytes < max_bytes);
-            let trim_offset = policy.trimmed_to.as_ref().map(|cursor| cursor.next(lane.origin, lane.partition));
-            if !within_age || !within_size || trim_offset.is_some_and(|trim_offset| batch.next_offset <= trim_offset) {
+            let trim_offset =
+                policy.trimmed_to.as_ref().map(|cursor| cursor.next(lane.origin, lane.partition));
+            if !within_age
+                || !within_size
+                || trim_offset.is_some_and(|trim_offset| batch.next_offset <= trim_offset)
+            {
                 break;
             }
             (retention_start, newer_bytes) = (batch.base_offset, newer_bytes + batch.payload_bytes);
@@ -77,7 +81,9 @@ impl RetentionChecker {
         if next <= retained_from {
             return Ok(());
         }
-        Err(format!("{subject} has no offsets {first} to {next} of {lane}, which is kept from {retained_from} on"))
+        Err(format!(
+            "{subject} has no offsets {first} to {next} of {lane}, which is kept from {retained_from} on"
+        ))
     }
 
     /// Checks a checkpoint that replaces deleted frames against the committed log.
@@ -93,16 +99,21 @@ impl RetentionChecker {
             dropped_run.first_seq(),
             dropped_run.last_seq()
         );
-        let Some(last_header) = reference.frame(shard, dropped_run.last_seq()).map(|frame| frame.header) else {
+        let Some(last_header) = reference.frame(shard, dropped_run.last_seq()).map(|frame| frame.header)
+        else {
             return Err(format!("{context}, which are not committed"));
         };
         let end = dropped_run.end();
-        if (end.log_epoch, end.hlc, end.chain_hash) != (last_header.log_epoch, last_header.hlc, last_header.chain_hash) {
+        if (end.log_epoch, end.hlc, end.chain_hash)
+            != (last_header.log_epoch, last_header.hlc, last_header.chain_hash)
+        {
             return Err(format!("{context}, and the last of them was another"));
         }
         let mut expected_ends: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
-        for header in
-            reference.frames_between(shard, dropped_run.first_seq(), dropped_run.last_seq()).iter().map(|frame| frame.header)
+        for header in reference
+            .frames_between(shard, dropped_run.first_seq(), dropped_run.last_seq())
+            .iter()
+            .map(|frame| frame.header)
         {
             if header.kind == FrameKind::Events {
                 expected_ends.insert((header.stream, header.partition), header.next_offset());

@@ -40,9 +40,11 @@ impl RowChecker {
         }
         let rows: BTreeMap<&Bytes, &Bytes> = rows.iter().map(|row| (&row.key, &row.value)).collect();
         for (key, values) in writes_by_key {
-            let (applied_writes, later_writes) = values.split_at(values.partition_point(|(seq, _)| *seq <= applied_seq));
+            let (applied_writes, later_writes) =
+                values.split_at(values.partition_point(|(seq, _)| *seq <= applied_seq));
             let (last_write, actual) = (applied_writes.last(), rows.get(key).copied());
-            let is_older_value = actual.is_none_or(|actual| applied_writes.iter().any(|(_, value)| value == actual));
+            let is_older_value =
+                actual.is_none_or(|actual| applied_writes.iter().any(|(_, value)| value == actual));
             let is_rewritten_later = has_dropped_frames && !later_writes.is_empty() && is_older_value;
             if actual != last_write.map(|(_, value)| value) && !is_rewritten_later {
                 return Err(format!(
@@ -56,7 +58,8 @@ impl RowChecker {
 
 /// Returns the rows that an index rebuilt from `log` would contain.
 pub fn latest_rows(log: &[Frame]) -> Vec<StateRow> {
-    let latest_values: BTreeMap<Bytes, Bytes> = log.iter().flat_map(decode_rows).map(|row| (row.key, row.value)).collect();
+    let latest_values: BTreeMap<Bytes, Bytes> =
+        log.iter().flat_map(decode_rows).map(|row| (row.key, row.value)).collect();
     latest_values.into_iter().map(|(key, value)| StateRow { key, value }).collect()
 }
 

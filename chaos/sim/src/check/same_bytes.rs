@@ -53,7 +53,10 @@ pub fn check_full_log(
         if frame.header.kind == FrameKind::Checkpoint {
             let dropped_run = DroppedRun::from_checkpoint(frame).map_err(str::to_owned)?;
             retention.check_checkpoint(reference, &format!("node {node}"), shard, &dropped_run)?;
-        } else if reference.frame(shard, seq).is_none_or(|committed_frame| committed_frame.to_bytes() != frame.to_bytes()) {
+        } else if reference
+            .frame(shard, seq)
+            .is_none_or(|committed_frame| committed_frame.to_bytes() != frame.to_bytes())
+        {
             return Err(format!("node {node} holds other bytes in frame {seq} of shard {shard}"));
         }
         expected_seq = frame.header.last_seq().next();
@@ -61,5 +64,8 @@ pub fn check_full_log(
     if expected_seq.prev() == end_seq {
         return Ok(());
     }
-    Err(format!("node {node} holds shard {shard} up to {}, and it is committed up to {end_seq}", expected_seq.prev()))
+    Err(format!(
+        "node {node} holds shard {shard} up to {}, and it is committed up to {end_seq}",
+        expected_seq.prev()
+    ))
 }

@@ -35,7 +35,10 @@ impl StoredLog {
 
     /// Returns the highest promised leader epoch that was ever synced, including before any disk damage.
     pub fn highest_promised_epoch(&self) -> LeaderEpoch {
-        self.undamaged_versions.iter().map(Self::highest_promised_epoch).fold(self.promised_epoch, LeaderEpoch::max)
+        self.undamaged_versions
+            .iter()
+            .map(Self::highest_promised_epoch)
+            .fold(self.promised_epoch, LeaderEpoch::max)
     }
 
     pub fn last_seq(&self) -> Seq {
@@ -82,7 +85,8 @@ impl StoredLog {
     pub(super) fn matches(&self, frames: &[Frame], promised_epoch: LeaderEpoch) -> bool {
         let last_frames = (self.frames.last(), frames.last());
         let same_frames = self.frames.len() == frames.len()
-            && last_frames.0.map(|frame| frame.header.chain_hash) == last_frames.1.map(|frame| frame.header.chain_hash);
+            && last_frames.0.map(|frame| frame.header.chain_hash)
+                == last_frames.1.map(|frame| frame.header.chain_hash);
         same_frames && self.promised_epoch == promised_epoch
     }
 }

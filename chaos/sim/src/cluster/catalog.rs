@@ -23,8 +23,11 @@ pub struct CatalogLog {
 impl SimCluster {
     pub(super) fn bootstrap_catalog(&mut self) {
         let regions = 0..self.swarm_config.region_count;
-        let region_name = |region: usize| RegionName::new(format!("r{region}")).expect("the region name is valid");
-        let region_rows = regions.clone().map(|r| RegionRow::first_incarnation(region_id(r), region_name(r), self.swarm_config.shard_count));
+        let region_name =
+            |region: usize| RegionName::new(format!("r{region}")).expect("the region name is valid");
+        let region_rows = regions.clone().map(|r| {
+            RegionRow::first_incarnation(region_id(r), region_name(r), self.swarm_config.shard_count)
+        });
         let nodes = regions.flat_map(|region| {
             let node_count = self.swarm_config.nodes_per_region[region];
             (1..=node_count).map(move |n| node_row(NodeId((region as u32 + 1) * 100 + n), region))
@@ -64,8 +67,7 @@ impl SimCluster {
     }
 
     pub(super) fn apply_catalog(&mut self, id: NodeId) {
-        let is_connected =
-            self.nodes.keys().any(|peer| *peer != id && self.network.is_connected(id, *peer));
+        let is_connected = self.nodes.keys().any(|peer| *peer != id && self.network.is_connected(id, *peer));
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
         let (applied_count, log_len) = (node.catalog_applied, self.catalog.log.len());
         if applied_count >= log_len {

@@ -133,7 +133,8 @@ impl SimCluster {
         let batch_id = self.clients.last_batch_id;
         let client = &mut self.clients.producers[client_index];
         // Like a Kafka client, limit how far a new batch may run ahead of the oldest unacknowledged batch.
-        let oldest_pending_index = client.pending_batches.front().map_or(client.batch_count, |batch| batch.client_batch_index);
+        let oldest_pending_index =
+            client.pending_batches.front().map_or(client.batch_count, |batch| batch.client_batch_index);
         if client.batch_count - oldest_pending_index >= self.swarm_config.max_in_flight_batches as u64 {
             return None;
         }
@@ -156,7 +157,13 @@ impl SimCluster {
             producer,
             partitioning: None,
         };
-        client.pending_batches.push_back(PendingBatch { batch_id, client_batch_index, publish, attempt_id: None, padding_bytes });
+        client.pending_batches.push_back(PendingBatch {
+            batch_id,
+            client_batch_index,
+            publish,
+            attempt_id: None,
+            padding_bytes,
+        });
         self.coverage.hit("operation: publish");
         self.send_pending(client_index);
         Some(())
@@ -196,7 +203,8 @@ impl SimCluster {
             self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
         let queried_node = self.pick_random(&node_ids)?;
         let shard = self.origin_shard(self.node_origin(queried_node), partition);
-        let leader = self.nodes.get(&queried_node)?.placement.shard(shard)?.last_elected.map(|elected| elected.node);
+        let leader =
+            self.nodes.get(&queried_node)?.placement.shard(shard)?.last_elected.map(|elected| elected.node);
         if self.percent_chance(15) { self.pick_random(&node_ids) } else { leader.or(Some(queried_node)) }
     }
 
@@ -207,8 +215,10 @@ impl SimCluster {
         self.clients.producers[client_index].is_retry_scheduled = false;
         let Some(node) = self.guess_leader(region, partition) else { return self.retry_later(client_index) };
         let mut attempts = Vec::new();
-        for batch in
-            self.clients.producers[client_index].pending_batches.iter_mut().filter(|batch| batch.attempt_id.is_none())
+        for batch in self.clients.producers[client_index]
+            .pending_batches
+            .iter_mut()
+            .filter(|batch| batch.attempt_id.is_none())
         {
             self.last_id += 1;
             batch.attempt_id = Some(self.last_id);
@@ -219,8 +229,11 @@ impl SimCluster {
             let time = self.clients.producers[client_index].last_arrival_us.max(self.now_us + delay);
             self.clients.producers[client_index].last_arrival_us = time;
             let publish = Box::new(Publish { request: RequestId(batch_id), ..publish });
-            self.schedule_at(time, Event::Publish { node, client: client_index,  batch_id, publish });
-            self.schedule_after(REQUEST_TIMEOUT_US, Event::PublishTimedOut { client: client_index, attempt_id });
+            self.schedule_at(time, Event::Publish { node, client: client_index, batch_id, publish });
+            self.schedule_after(
+                REQUEST_TIMEOUT_US,
+                Event::PublishTimedOut { client: client_index, attempt_id },
+            );
         }
     }
 
@@ -244,7 +257,9 @@ impl SimCluster {
             // Like the gateway, reject the publish before assigning an offset, so that the client retries.
             self.coverage.hit("operation: refused, the disk is full");
         }
-        if is_disk_full || !is_recovered || !self.process(pid).is_some_and(|process| process.hosts.contains_key(&shard))
+        if is_disk_full
+            || !is_recovered
+            || !self.process(pid).is_some_and(|process| process.hosts.contains_key(&shard))
         {
             let delay = self.random_up_to(self.swarm_config.max_lan_delay_us);
             return self.schedule_after(
@@ -265,18 +280,25 @@ impl SimCluster {
             let producer_states = index
                 .producer(lane, producer.id)
                 .and_then(|state| Ok((state, find_past_producer(&index, lane, producer.id)?)))
-                .map(|(state, past_state)| (state, past_state.filter(|_| !mutant::is(Mutant::PastForgotten))));
+                .map(|(state, past_state)| {
+                    (state, past_state.filter(|_| !mutant::is(Mutant::PastForgotten)))
+                });
             match producer_states {
                 Ok((state, past_state)) => {
-                    host.replica.load_producer(publish.stream, publish.partition, producer.id, state, past_state);
+                    host.replica.load_producer(
+                        publish.stream,
+                        publish.partition,
+                        producer.id,
+                        state,
+                        past_state,
+                    );
                 }
                 Err(error) => return self.record_result(Invariant::CoreAssertions, Err(error.to_string())),
             }
             self.coverage.hit("replica: producer loaded from the index");
         }
         if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
-            let pending =
-                PendingRequest::Publish { client,  batch_id, publish: Box::new(publish.clone()) };
+            let pending = PendingRequest::Publish { client, batch_id, publish: Box::new(publish.clone()) };
             host.pending_requests.insert(request, pending);
         }
         self.step_replica(node, shard, Input::Publish(publish));
@@ -288,10 +310,15 @@ impl SimCluster {
         batch_id: u64,
         response: Result<Ack, Rejection>,
     ) {
-        self.trace
-            .write_line(self.now_us, format_args!("client {client_index} hears of batch {batch_id}: {response:?}"));
+        self.trace.write_line(
+            self.now_us,
+            format_args!("client {client_index} hears of batch {batch_id}: {response:?}"),
+        );
         let client = &mut self.clients.producers[client_index];
-        let Some(position) = client.pending_batches.iter().position(|batch| batch.batch_id == batch_id) else { return };
+        let Some(position) = client.pending_batches.iter().position(|batch| batch.batch_id == batch_id)
+        else {
+            return;
+        };
         match response {
             Ok(ack) => {
                 client.pending_batches.remove(position);
@@ -300,7 +327,8 @@ impl SimCluster {
                 self.coverage.hit("operation: acknowledged");
                 let first_ack = *self.clients.first_acks.entry(batch_id).or_insert(ack);
                 if idempotent
-                    && (first_ack.lane, first_ack.base_offset, first_ack.seq) != (ack.lane, ack.base_offset, ack.seq)
+                    && (first_ack.lane, first_ack.base_offset, first_ack.seq)
+                        != (ack.lane, ack.base_offset, ack.seq)
                 {
                     let message = format!("batch {batch_id} is acknowledged as {first_ack:?} and as {ack:?}");
                     self.record_result(Invariant::NoGapOrDuplicate, Err(message));
@@ -335,10 +363,13 @@ impl SimCluster {
 
     fn check_unknown_producer(&mut self, client_index: usize) {
         let client = &self.clients.producers[client_index];
-        let Some(producer) = client.pending_batches.front().and_then(|batch| batch.publish.producer) else { return };
+        let Some(producer) = client.pending_batches.front().and_then(|batch| batch.publish.producer) else {
+            return;
+        };
         let current_origin = self.origin(client.region);
         let previous_incarnation = Incarnation(current_origin.incarnation.0.saturating_sub(1));
-        let shard = self.origin_shard(Origin { incarnation: previous_incarnation, ..current_origin }, client.partition);
+        let shard = self
+            .origin_shard(Origin { incarnation: previous_incarnation, ..current_origin }, client.partition);
         let reported_seq = self.past_incarnations.reported_seqs.get(&shard).copied().unwrap_or_default();
         let result =
             incarnations::check_unknown_producer(&self.checkers.reference, shard, reported_seq, producer);
@@ -419,7 +450,8 @@ impl SimCluster {
             && let Some(host) = process.hosts.get(&shard)
         {
             let next_offset = frames.last().map_or(cursor, |frame| frame.header.next_offset());
-            let lane_frames = host.log.iter().filter(|frame| frame.header.events > 0 && frame.header.lane() == lane);
+            let lane_frames =
+                host.log.iter().filter(|frame| frame.header.events > 0 && frame.header.lane() == lane);
             frames.extend(lane_frames.filter(|frame| frame.header.base_offset >= next_offset).cloned());
             end = frames.last().map_or(end, |frame| frame.header.next_offset());
         }

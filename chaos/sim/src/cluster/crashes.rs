@@ -24,15 +24,17 @@ impl SimCluster {
     pub(super) fn crash_for(&mut self, id: NodeId, power_loss: bool, downtime_us: u64) {
         let crash_mid_round = self.rng.random_bool(0.5);
         let ops_until_crash = self.rng.random_range(1..4);
-        let loss_mode = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom, PowerLoss::KeepRandom]
-            [self.rng.random_range(0..4)];
+        let loss_mode =
+            [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom, PowerLoss::KeepRandom]
+                [self.rng.random_range(0..4)];
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(mut process) = node.process.take() else { return };
         node.frozen_until_us = 0;
         node.last_synced_round = process.volume.next_round() - 1;
         node.in_flight_logs = node.stored_logs.clone();
         let direct_write = process.direct_write.take();
-        let round_entries = direct_write.map_or_else(|| process.write_queue.round_entries().to_vec(), |entry| vec![entry]);
+        let round_entries =
+            direct_write.map_or_else(|| process.write_queue.round_entries().to_vec(), |entry| vec![entry]);
         for entry in &round_entries {
             node.in_flight_logs.entry(entry.shard()).or_default().apply(entry, &self.checkers.reference);
         }
@@ -50,8 +52,10 @@ impl SimCluster {
             node.disk.kill();
         }
         self.coverage.hit(if power_loss { "fault: power lost" } else { "fault: process killed" });
-        self.trace
-            .write_line(self.now_us, format_args!("{id} ends{}", if power_loss { ", its power gone" } else { "" }));
+        self.trace.write_line(
+            self.now_us,
+            format_args!("{id} ends{}", if power_loss { ", its power gone" } else { "" }),
+        );
         let peers: Vec<NodeId> = self.nodes.keys().copied().filter(|peer| *peer != id).collect();
         for peer in peers {
             self.reset_connection(id, peer);
@@ -65,8 +69,12 @@ impl SimCluster {
     /// of the catalog.
     fn join_current_group(&mut self, id: NodeId) {
         let Some(origin) = self.catalog_origin(id) else { return };
-        let Some(group) = self.placement_groups.iter().position(|group| group.origin == origin) else { return };
-        if let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.is_up() && node.placement_group != group) {
+        let Some(group) = self.placement_groups.iter().position(|group| group.origin == origin) else {
+            return;
+        };
+        if let Some(node) =
+            self.nodes.get_mut(&id).filter(|node| !node.is_up() && node.placement_group != group)
+        {
             (node.origin, node.placement_group) = (origin, group);
             (node.placement, node.placement_applied) = Default::default();
         }
@@ -130,7 +138,13 @@ impl SimCluster {
             let applied_mark =
                 report.recovered.shards.get(&shard).map(|state| state.applied_seq).unwrap_or_default();
             let undamaged_versions = synced.undamaged_versions.clone();
-            let mut log = StoredLog { promised_epoch, applied_seq: applied_mark, doubt_from, undamaged_versions, frames };
+            let mut log = StoredLog {
+                promised_epoch,
+                applied_seq: applied_mark,
+                doubt_from,
+                undamaged_versions,
+                frames,
+            };
             if host.is_some_and(|host| host.is_past_incarnation) {
                 // Unapplied frames of a past incarnation are always discarded.
                 let applied_seq = host.map(|host| host.replica.marks().applied).unwrap_or_default();
@@ -156,7 +170,8 @@ impl SimCluster {
                 };
                 doubt_result = doubt_result.and(doubt::check_recovery(id, shard, synced, in_flight, state));
                 if doubt_from.is_some() || promise_unknown {
-                    log.undamaged_versions.push(StoredLog { undamaged_versions: Vec::new(), ..synced.clone() });
+                    log.undamaged_versions
+                        .push(StoredLog { undamaged_versions: Vec::new(), ..synced.clone() });
                 }
             } else {
                 recovery_result = recovery_result.and(stored::check_recovery(
@@ -172,8 +187,14 @@ impl SimCluster {
         }
         node.in_flight_logs = node.stored_logs.clone();
         for remote_region in (0..regions).filter(|remote_region| *remote_region != node.region) {
-            let connections = Connections::new(Self::link_config(self.swarm_config.link_credit_bytes, origin), id);
-            let link = MirrorLink { state_machine: connections, open_connections: BTreeMap::new(), pending_connections: BTreeMap::new(), connect_attempts: 0 };
+            let connections =
+                Connections::new(Self::link_config(self.swarm_config.link_credit_bytes, origin), id);
+            let link = MirrorLink {
+                state_machine: connections,
+                open_connections: BTreeMap::new(),
+                pending_connections: BTreeMap::new(),
+                connect_attempts: 0,
+            };
             process.links.insert(remote_region, link);
         }
         let boot = process.boot;
@@ -190,7 +211,10 @@ impl SimCluster {
         if report.recovered.torn_tail.is_some() {
             self.coverage.hit("disk: torn round");
         }
-        self.trace.write_line(self.now_us, format_args!("{id} starts, boot {boot}, {} replayed", report.replayed_frames));
+        self.trace.write_line(
+            self.now_us,
+            format_args!("{id} starts, boot {boot}, {} replayed", report.replayed_frames),
+        );
         self.record_result(Invariant::RecoveryMatchesDisk, recovery_result);
         self.record_result(Invariant::DoubtUntilRepaired, doubt_result);
         for (shard, applied_seq) in surviving_shards {

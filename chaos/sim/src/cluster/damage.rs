@@ -30,7 +30,8 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     if cluster.current_groups.len() < cluster.placement_groups.len() || !cluster.lost_regions.is_empty() {
         return false;
     }
-    let running_nodes: Vec<NodeId> = cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
+    let running_nodes: Vec<NodeId> =
+        cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
     let region_nodes: Vec<NodeId> =
         running_nodes.into_iter().filter(|id| SimCluster::region_of(*id) == region).collect();
     let Some(id) = cluster.pick_random(&region_nodes) else { return false };
@@ -137,8 +138,11 @@ pub(super) fn query_placement(cluster: &mut SimCluster, pid: ProcessId, shard: S
     let is_reachable = leader.is_some_and(|leader| {
         cluster.network.is_connected(leader, pid.node) && cluster.reaches_majority(group, leader)
     });
-    let delay =
-        if is_reachable { 500 + cluster.random_up_to(2 * cluster.swarm_config.max_lan_delay_us) } else { 1_000_000 };
+    let delay = if is_reachable {
+        500 + cluster.random_up_to(2 * cluster.swarm_config.max_lan_delay_us)
+    } else {
+        1_000_000
+    };
     let read_index = is_reachable.then_some(read_index);
     cluster.schedule_after(delay, Event::PlacementResponse { pid, shard, read_index });
 }
@@ -207,7 +211,13 @@ fn repair_sources(cluster: &SimCluster, id: NodeId, shard: ShardId) -> VecDeque<
     let mut peers: Vec<&Node> = cluster.nodes.values().filter(|other| other.id != id).collect();
     peers.sort_by_key(|other| {
         let is_local = other.region == node.region;
-        (!is_local, is_local && !voters.contains(&other.id), !is_origin_region(other.region), other.region, other.id)
+        (
+            !is_local,
+            is_local && !voters.contains(&other.id),
+            !is_origin_region(other.region),
+            other.region,
+            other.id,
+        )
     });
     peers.into_iter().map(|other| other.id).collect()
 }
@@ -221,7 +231,10 @@ fn request_repair(
     let Some(source) = sources.front() else { return };
     cluster.trace.write_line(
         cluster.now_us,
-        format_args!("{} asks {source} for {} to {} of {}", pid.node, range.first_seq, range.last_seq, range.shard),
+        format_args!(
+            "{} asks {source} for {} to {} of {}",
+            pid.node, range.first_seq, range.last_seq, range.shard
+        ),
     );
     let delay = 500 + cluster.random_up_to(2 * cluster.swarm_config.max_wan_delay_us);
     cluster.schedule_after(delay, Event::RepairFrom(pid, sources, range));
@@ -243,7 +256,8 @@ pub(super) fn repair_from(
     let verified_frames = process.and_then(|process| {
         let applied = process.hosts.get(&shard).map_or(Seq::ZERO, |host| host.replica.marks().applied);
         let chain_hash = process.reader.chain_hash_at(shard, first_seq.prev());
-        let chain_hash_matches = matches!(chain_hash, Ok(Some(chain_hash)) if chain_hash == previous_chain_hash);
+        let chain_hash_matches =
+            matches!(chain_hash, Ok(Some(chain_hash)) if chain_hash == previous_chain_hash);
         if applied < last_seq || !chain_hash_matches { None } else { fetch_verified(process, &range) }
     });
     let Some(verified_frames) = verified_frames else {
@@ -305,7 +319,10 @@ fn payload_ranges(node: &Node, round: &RoundLocation, shards: &BTreeSet<ShardId>
         }
         let Ok(header) = FrameHeader::decode(&body[byte_offset..]) else { break };
         if shards.contains(&header.shard_id()) && header.payload_len > 0 {
-            ranges.push(((body_start + byte_offset + FRAME_HEADER_BYTES) as u64, u64::from(header.payload_len)));
+            ranges.push((
+                (body_start + byte_offset + FRAME_HEADER_BYTES) as u64,
+                u64::from(header.payload_len),
+            ));
         }
         byte_offset += header.frame_len();
     }

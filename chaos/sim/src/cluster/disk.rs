@@ -27,7 +27,8 @@ impl SimCluster {
         process.round_scheduled = false;
         if !process.write_queue.is_writing() && process.write_queue.start_round(max_round_bytes) {
             let is_slow_sync = self.percent_chance(3);
-            let delay = self.random_up_to(self.swarm_config.max_sync_delay_us * if is_slow_sync { 8 } else { 1 });
+            let delay =
+                self.random_up_to(self.swarm_config.max_sync_delay_us * if is_slow_sync { 8 } else { 1 });
             self.schedule_after(delay, Event::FinishWriteRound(pid));
         }
     }
@@ -39,7 +40,11 @@ impl SimCluster {
             return;
         };
         let round_entries = process.write_queue.round_entries().to_vec();
-        let write_result = if round_entries.is_empty() { Ok(Vec::new()) } else { process.volume.write_round(&round_entries) };
+        let write_result = if round_entries.is_empty() {
+            Ok(Vec::new())
+        } else {
+            process.volume.write_round(&round_entries)
+        };
         let locations = match write_result {
             Ok(locations) => locations,
             // The injected crash may hit during the cleanup after a full disk.
@@ -91,7 +96,8 @@ impl SimCluster {
         if let Some(process) = self.process(pid) {
             process.write_queue.skipped_frames = 0;
         }
-        self.trace.write_line(self.now_us, format_args!("{} synced a round of {}", pid.node, round_entries.len()));
+        self.trace
+            .write_line(self.now_us, format_args!("{} synced a round of {}", pid.node, round_entries.len()));
         self.record_result(Invariant::RecoveryMatchesDisk, idle_result);
         self.record_result(Invariant::DoubtUntilRepaired, doubt_result);
         for (shard, completion) in completions {
@@ -115,7 +121,9 @@ impl SimCluster {
         let input = match completion {
             Completion::Promise(epoch) => Some(Input::Promised { epoch }),
             Completion::Doubt(from) => from.is_none().then_some(Input::DoubtCleared),
-            Completion::Truncation(LogPoint { seq, chain_hash, .. }) => Some(Input::Flushed { seq, chain: chain_hash }),
+            Completion::Truncation(LogPoint { seq, chain_hash, .. }) => {
+                Some(Input::Flushed { seq, chain: chain_hash })
+            }
             Completion::Discarded | Completion::Settled(_) => None,
             Completion::Repaired(verified_frames, locations) => {
                 let repair_result = process.reader.record_repaired(&verified_frames, locations);
@@ -156,7 +164,8 @@ impl SimCluster {
         }
         self.coverage.hit("disk: index flushed");
         self.preallocate(pid);
-        let delay = self.swarm_config.index_flush_interval_us / 2 + self.random_up_to(self.swarm_config.index_flush_interval_us);
+        let delay = self.swarm_config.index_flush_interval_us / 2
+            + self.random_up_to(self.swarm_config.index_flush_interval_us);
         self.schedule_after(delay, Event::FlushIndex(pid));
     }
 

@@ -31,7 +31,13 @@ pub enum Packet {
 #[derive(Clone, Debug)]
 pub enum SourceMessage {
     Feed(FeedEffect),
-    Rejected { shard: ShardId, reason: RejectReason, last_seq: Seq, message: String, replica_nodes: Vec<NodeId> },
+    Rejected {
+        shard: ShardId,
+        reason: RejectReason,
+        last_seq: Seq,
+        message: String,
+        replica_nodes: Vec<NodeId>,
+    },
     Pong,
 }
 

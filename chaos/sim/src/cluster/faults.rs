@@ -1,6 +1,6 @@
 //! Injects faults and operator actions.
 
-use meridian_metadata::placement::ChangeReplicaSet;
+use meridian_metadata::placement::PlacementChange;
 use meridian_metadata::reconcile::check_removal;
 use meridian_shard::ShardKind;
 use meridian_types::NodeId;
@@ -207,21 +207,26 @@ impl SimCluster {
                 ("fault: cut in one direction", 2_500_000)
             }
             FaultKind::Isolate => {
-                let target = if self.percent_chance(50) { self.random_leader_in(region).unwrap_or(target) } else { target };
-                region_nodes
-                    .iter()
-                    .filter(|peer| **peer != target)
-                    .for_each(|peer| cut(target, *peer, true));
+                let target = if self.percent_chance(50) {
+                    self.random_leader_in(region).unwrap_or(target)
+                } else {
+                    target
+                };
+                region_nodes.iter().filter(|peer| **peer != target).for_each(|peer| cut(target, *peer, true));
                 ("fault: isolated", 3_000_000)
             }
             FaultKind::Split => {
                 // Split into two halves, or cut pairs independently so that some nodes reach both sides.
                 let split_in_halves = self.percent_chance(50);
-                let first_half: Vec<NodeId> = region_nodes.iter().copied().filter(|_| self.percent_chance(50)).collect();
+                let first_half: Vec<NodeId> =
+                    region_nodes.iter().copied().filter(|_| self.percent_chance(50)).collect();
                 for a in region_nodes {
                     for b in region_nodes {
-                        let is_cut =
-                            if split_in_halves { first_half.contains(a) != first_half.contains(b) } else { self.percent_chance(50) };
+                        let is_cut = if split_in_halves {
+                            first_half.contains(a) != first_half.contains(b)
+                        } else {
+                            self.percent_chance(50)
+                        };
                         if a < b && is_cut {
                             cut(*a, *b, true);
                         }
@@ -230,7 +235,9 @@ impl SimCluster {
                 ("fault: split", 3_000_000)
             }
             FaultKind::Reset => {
-                let Some(peer) = self.pick_random(running_nodes).filter(|peer| *peer != target) else { return false };
+                let Some(peer) = self.pick_random(running_nodes).filter(|peer| *peer != target) else {
+                    return false;
+                };
                 self.coverage.hit("fault: connection reset");
                 self.reset_connection(target, peer);
                 return true;
@@ -241,7 +248,11 @@ impl SimCluster {
                 for peer in running_nodes.iter().filter(|peer| Self::region_of(**peer) != region) {
                     region_nodes.iter().for_each(|id| cut(*peer, *id, both_directions));
                 }
-                if is_long_cut { ("fault: WAN cut for long", 30_000_000) } else { ("fault: WAN cut", 5_000_000) }
+                if is_long_cut {
+                    ("fault: WAN cut for long", 30_000_000)
+                } else {
+                    ("fault: WAN cut", 5_000_000)
+                }
             }
         };
         if directions.is_empty() {
@@ -254,7 +265,9 @@ impl SimCluster {
 
     fn run_operator_action(&mut self, kind: FaultKind, region: usize, target: NodeId) -> bool {
         let group = self.current_groups[region];
-        if self.lost_regions.contains_key(&region) || self.past_incarnations.regions_with_unreachable_nodes.contains(&region) {
+        if self.lost_regions.contains_key(&region)
+            || self.past_incarnations.regions_with_unreachable_nodes.contains(&region)
+        {
             // Skip operator actions after a region loss, because they could drop a replica that placement does not
             // know about. See the limits in docs/internals/placement.md.
             return false;
@@ -262,7 +275,7 @@ impl SimCluster {
         match kind {
             FaultKind::Drain => {
                 self.coverage.hit("operator: drain");
-                self.propose(group, None, vec![ChangeReplicaSet::Drain { node: target }]);
+                self.propose(group, None, vec![PlacementChange::Drain { node: target }]);
                 let duration_us = 1_000_000 + self.random_up_to(4_000_000);
                 if self.percent_chance(80) {
                     self.coverage.hit("operator: undrain");
@@ -278,7 +291,7 @@ impl SimCluster {
             FaultKind::Replicate => {
                 self.coverage.hit("operator: set replication");
                 let replicas = self.rng.random_range(1..=5);
-                self.propose(group, None, vec![ChangeReplicaSet::SetReplication { replicas }]);
+                self.propose(group, None, vec![PlacementChange::SetReplication { replicas }]);
                 true
             }
             FaultKind::Moving => self.move_random_replica(region),
@@ -296,11 +309,17 @@ impl SimCluster {
                 let Some(node) = self.pick_random(&drained_nodes) else { return false };
                 // Apply the production removal check. Its exception for lost nodes does not apply, because this node
                 // comes back.
-                if check_removal(&self.placement_groups[group].past_shard_holders, &self.placement_groups[group].state, node).is_err() {
+                if check_removal(
+                    &self.placement_groups[group].past_shard_holders,
+                    &self.placement_groups[group].state,
+                    node,
+                )
+                .is_err()
+                {
                     return false;
                 }
                 self.coverage.hit("operator: remove");
-                self.propose(group, None, vec![ChangeReplicaSet::RemoveNode { node }]);
+                self.propose(group, None, vec![PlacementChange::RemoveNode { node }]);
                 true
             }
         }
@@ -319,14 +338,17 @@ impl SimCluster {
 
     fn undrain_later(&mut self, group: usize, node: NodeId, delay: u64) {
         use meridian_metadata::placement::Command;
-        let command = Command { changes: vec![ChangeReplicaSet::Undrain { node }] }.to_bytes();
+        let command = Command { changes: vec![PlacementChange::Undrain { node }] }.to_bytes();
         self.schedule_after(delay, Event::ProposalCommitted { group, command });
     }
 
     fn move_random_replica(&mut self, region: usize) -> bool {
         let group = self.current_groups[region];
-        let Some(newest_node) =
-            self.nodes.values().filter(|node| node.placement_group == group).max_by_key(|node| node.placement_applied)
+        let Some(newest_node) = self
+            .nodes
+            .values()
+            .filter(|node| node.placement_group == group)
+            .max_by_key(|node| node.placement_applied)
         else {
             return false;
         };
@@ -339,9 +361,11 @@ impl SimCluster {
             return false;
         }
         let non_members: Vec<NodeId> = node_ids.into_iter().filter(|id| !members.contains(id)).collect();
-        let (Some(from), Some(to)) = (self.pick_random(&members), self.pick_random(&non_members)) else { return false };
+        let (Some(from), Some(to)) = (self.pick_random(&members), self.pick_random(&non_members)) else {
+            return false;
+        };
         self.coverage.hit("operator: move");
-        self.propose(group, None, vec![ChangeReplicaSet::Move { shard, from, to }]);
+        self.propose(group, None, vec![PlacementChange::Move { shard, from, to }]);
         true
     }
 
@@ -355,10 +379,13 @@ impl SimCluster {
         self.commit_catalog_change(meridian_metadata::catalog::Change::RegisterNode(node_row(id, region)));
         let catalog = (self.catalog.state.clone(), self.catalog.log.len());
         let node = Node::new(id, region, self.seed, catalog);
-        self.nodes.insert(id, Node { placement_group, origin: self.placement_groups[placement_group].origin, ..node });
+        self.nodes.insert(
+            id,
+            Node { placement_group, origin: self.placement_groups[placement_group].origin, ..node },
+        );
         self.coverage.hit("operator: join");
         self.start_node(id);
-        self.propose(placement_group, None, vec![ChangeReplicaSet::JoinNode(join_request(id))]);
+        self.propose(placement_group, None, vec![PlacementChange::JoinNode(join_request(id))]);
         true
     }
 
@@ -415,7 +442,8 @@ impl SimCluster {
         let percent = self.swarm_config.targeted_fault_percent;
         if !self.faults_stopped && percent > 0 && self.percent_chance(percent) && self.now_us > 1_500_000 {
             self.coverage.hit("fault: ambush");
-            let delay = self.random_up_to(2 * self.swarm_config.max_lan_delay_us + self.swarm_config.max_sync_delay_us);
+            let delay = self
+                .random_up_to(2 * self.swarm_config.max_lan_delay_us + self.swarm_config.max_sync_delay_us);
             let fault_at_us = self.now_us + delay;
             match self.rng.random_range(0..3) {
                 0 => self.freeze(id, fault_at_us + 300_000),

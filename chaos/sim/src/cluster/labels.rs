@@ -1,7 +1,7 @@
 //! Coverage labels for the branches of the cores: replica roles, inputs and effects.
 
 use meridian_metadata::driver;
-use meridian_metadata::placement::ChangeReplicaSet;
+use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::{ConnectionsInput, FeedInput, LinkEffect, LinkInput, RejectReason};
 use meridian_shard::{Effect, FenceResponse, Input, Message, ShardKind};
 
@@ -132,16 +132,16 @@ pub fn link_request_label(request: &LinkEffect) -> &'static str {
     }
 }
 
-pub fn placement_change_label(change: &ChangeReplicaSet) -> &'static str {
+pub fn placement_change_label(change: &PlacementChange) -> &'static str {
     match change {
-        ChangeReplicaSet::BeginEpoch { .. } => "change: Begin",
-        ChangeReplicaSet::Elect { .. } => "change: Elect",
-        ChangeReplicaSet::CreateShard { .. } => "change: Create",
-        ChangeReplicaSet::SetLearner { node: Some(_), .. } => "change: Learner named",
-        ChangeReplicaSet::SetLearner { node: None, .. } => "change: Learner dropped",
-        ChangeReplicaSet::ChangeReplicaSet { .. } => "change: Change",
-        ChangeReplicaSet::FinishSetChange { .. } => "change: Settle",
-        ChangeReplicaSet::CancelMove { .. } => "change: CancelMove",
+        PlacementChange::BeginEpoch { .. } => "change: Begin",
+        PlacementChange::Elect { .. } => "change: Elect",
+        PlacementChange::CreateShard { .. } => "change: Create",
+        PlacementChange::SetLearner { node: Some(_), .. } => "change: Learner named",
+        PlacementChange::SetLearner { node: None, .. } => "change: Learner dropped",
+        PlacementChange::ChangeReplicaSet { .. } => "change: Change",
+        PlacementChange::FinishSetChange { .. } => "change: Settle",
+        PlacementChange::CancelMove { .. } => "change: CancelMove",
         _ => "change: other",
     }
 }

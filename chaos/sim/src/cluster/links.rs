@@ -35,7 +35,7 @@ pub struct LinkConnection {
 impl SimCluster {
     pub(super) fn link_config(credit_bytes: u64, origin: Origin) -> LinkConfig {
         let hosting_incarnation = u32::from(origin.incarnation.0);
-        LinkConfig {  credit_bytes, stall_timeout_ms: 2_000, retry_delay_ms: 200, hosting_incarnation }
+        LinkConfig { credit_bytes, stall_timeout_ms: 2_000, retry_delay_ms: 200, hosting_incarnation }
     }
 
     pub(super) fn link_tick(&mut self, pid: ProcessId) {
@@ -54,7 +54,8 @@ impl SimCluster {
         if link.open_connections.contains_key(&ConnectionId::Main) {
             return;
         }
-        let Some(source) = node_ids.get(link.connect_attempts as usize % node_ids.len().max(1)).copied() else {
+        let Some(source) = node_ids.get(link.connect_attempts as usize % node_ids.len().max(1)).copied()
+        else {
             // The region has no nodes left, but new ones may be added.
             return self.schedule_after(200_000, Event::LinkConnect(pid, region));
         };
@@ -104,8 +105,10 @@ impl SimCluster {
                 },
             );
         }
-        self.connections
-            .insert(connection, LinkConnection { mirror: pid, source: source_pid, id, last_arrivals_us: [0, 0] });
+        self.connections.insert(
+            connection,
+            LinkConnection { mirror: pid, source: source_pid, id, last_arrivals_us: [0, 0] },
+        );
         self.coverage.hit("link: connected");
         let delay = 500 + self.random_up_to(self.swarm_config.max_wan_delay_us);
         self.schedule_after(delay, Event::LinkConnected(connection));
@@ -247,7 +250,7 @@ impl SimCluster {
             SourceMessage::Feed(FeedEffect::Push { shard, frames }) => LinkInput::Frames { shard, frames },
             SourceMessage::Feed(FeedEffect::Withdrawn(bytes)) => LinkInput::Withdrawn(bytes),
             SourceMessage::Feed(FeedEffect::Mark(shard, mark)) => LinkInput::Mark(shard, mark),
-            SourceMessage::Rejected { shard, reason,  last_seq, message, replica_nodes } => {
+            SourceMessage::Rejected { shard, reason, last_seq, message, replica_nodes } => {
                 let source_is_damaged = self.nodes.get(&source).is_some_and(|node| node.bits_flipped);
                 let is_fault = match reason {
                     RejectReason::ChainDiffers | RejectReason::OriginShorter => true,
@@ -261,8 +264,14 @@ impl SimCluster {
                     );
                     self.record_result(Invariant::NoFault, Err(violation));
                 }
-                let rejection =
-                    ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders: replica_nodes };
+                let rejection = ConnectionsInput::Rejected {
+                    connection: id,
+                    shard,
+                    reason,
+                    last_seq,
+                    message,
+                    holders: replica_nodes,
+                };
                 return self.step_link(pid, region, rejection);
             }
             SourceMessage::Feed(_) => return,
@@ -320,7 +329,10 @@ impl SimCluster {
         let remote_regions = (0..self.swarm_config.region_count).filter(|region| *region != node.region);
         let link_for_shard = |region: usize| {
             let mirrored = node.catalog.mirrored_shards(region_id(region));
-            mirrored.into_iter().find(|(mirrored, _)| *mirrored == shard).map(|(_, is_past)| (region, is_past))
+            mirrored
+                .into_iter()
+                .find(|(mirrored, _)| *mirrored == shard)
+                .map(|(_, is_past)| (region, is_past))
         };
         let links: Vec<(usize, bool)> = remote_regions.filter_map(link_for_shard).collect();
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };

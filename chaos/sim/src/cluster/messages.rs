@@ -18,7 +18,9 @@ impl SimCluster {
             // The production peer handshake rejects a process of another incarnation.
             return self.coverage.hit("network: another incarnation's process is refused");
         }
-        if !self.network.is_open(from, to) || self.network.disconnected_pairs.contains(&ordered_pair(from, to)) {
+        if !self.network.is_open(from, to)
+            || self.network.disconnected_pairs.contains(&ordered_pair(from, to))
+        {
             self.coverage.hit("network: lost");
             return;
         }
@@ -30,7 +32,10 @@ impl SimCluster {
         let connection = self.network.connection_id(from, to);
         // A duplicate flush report may arrive several epochs later, and must then be ignored.
         let is_flush_report = matches!(packet, Packet::Replica(_, Message::Flushed { .. }));
-        if self.swarm_config.duplicate_messages && from != to && self.percent_chance(if is_flush_report { 6 } else { 2 }) {
+        if self.swarm_config.duplicate_messages
+            && from != to
+            && self.percent_chance(if is_flush_report { 6 } else { 2 })
+        {
             self.coverage.hit("network: doubled");
             let max_delay = if is_flush_report { 6_000_000 } else { 2 * self.swarm_config.max_lan_delay_us };
             let duplicate_time = arrival_us + self.random_up_to(max_delay);
@@ -140,7 +145,8 @@ impl SimCluster {
             let message = Box::new(message);
             return self.schedule_after(1_000_000, Event::ReplicaMessage { from, to, shard, message });
         }
-        self.trace.write_line(self.now_us, format_args!("{from} to {} {shard}: {}", to.node, describe(&message)));
+        self.trace
+            .write_line(self.now_us, format_args!("{from} to {} {shard}: {}", to.node, describe(&message)));
         let message = match message {
             Message::Frames { epoch, frames, committed } => {
                 let sender = FrameSource::Leader(from, committed);
@@ -210,7 +216,9 @@ impl SimCluster {
         if next_seq <= appended_seq {
             let mut frames = process.log_from(shard, next_seq, max_frames);
             let first_damaged_seq = quarantine.first_damaged_from(shard, next_seq);
-            frames.retain(|frame| first_damaged_seq.is_none_or(|first_damaged_seq| frame.header.seq < first_damaged_seq));
+            frames.retain(|frame| {
+                first_damaged_seq.is_none_or(|first_damaged_seq| frame.header.seq < first_damaged_seq)
+            });
             if frames.is_empty() {
                 // As in production: retry later, when the frame may have been repaired.
                 let host = process.hosts.get_mut(&shard);
@@ -221,7 +229,9 @@ impl SimCluster {
                 return self.schedule_after(1_000_000, Event::FeedFollower { pid, shard, to });
             }
             let next_seq = frames.last().map_or(next_seq, |last| last.header.last_seq().next());
-            if let Some(feed) = process.hosts.get_mut(&shard).and_then(|host| host.follower_feeds.get_mut(&to)) {
+            if let Some(feed) =
+                process.hosts.get_mut(&shard).and_then(|host| host.follower_feeds.get_mut(&to))
+            {
                 (feed.next_seq, feed.sent_committed) = (next_seq, committed);
             }
             let message = Message::Frames { epoch, frames, committed };
@@ -251,7 +261,8 @@ impl SimCluster {
         let due = |feed: &&crate::host::FollowerFeed| {
             !feed.send_scheduled && (feed.next_seq <= appended_seq || feed.sent_committed < committed)
         };
-        let due: Vec<NodeId> = host.follower_feeds.iter().filter(|(_, feed)| due(feed)).map(|(to, _)| *to).collect();
+        let due: Vec<NodeId> =
+            host.follower_feeds.iter().filter(|(_, feed)| due(feed)).map(|(to, _)| *to).collect();
         for to in due {
             self.schedule_feed(pid, shard, to);
         }
@@ -279,7 +290,11 @@ fn describe(message: &Message) -> String {
         Message::Frames { epoch, frames, committed } => {
             let first_and_last = (frames.first(), frames.last());
             let seq = |frame: Option<&meridian_storage::Frame>| frame.map_or(0, |frame| frame.header.seq.0);
-            format!("Frames {}..={} in {epoch}, committed {committed}", seq(first_and_last.0), seq(first_and_last.1))
+            format!(
+                "Frames {}..={} in {epoch}, committed {committed}",
+                seq(first_and_last.0),
+                seq(first_and_last.1)
+            )
         }
         Message::Probe { epoch, attempt, point, .. } => {
             format!("Probe {}:{} in {epoch}, {attempt}", point.epoch, point.seq)

@@ -105,7 +105,8 @@ impl SimCluster {
         let swarm_config = SwarmConfig::random(&mut rng);
         // A run never has both retention and bit flips, because a frame damaged on one node and deleted on all others
         // cannot be repaired.
-        let retention = (swarm_config.fault_weights.bit_flip == 0).then(|| Retention::random(seed, swarm_config.region_count));
+        let retention = (swarm_config.fault_weights.bit_flip == 0)
+            .then(|| Retention::random(seed, swarm_config.region_count));
         let mut cluster = Self {
             seed,
             clients: Clients::new(&swarm_config, &mut rng),
@@ -159,9 +160,11 @@ impl SimCluster {
 
     /// Runs the simulation: the fault phase, recovery, then the final checks.
     pub fn run(&mut self) {
-        let is_too_short =
-            |cluster: &Self| cluster.operation_count < MIN_OPERATIONS || cluster.fault_count < MIN_FAULT_COUNT;
-        while !self.has_violation() && (self.now_us < self.swarm_config.fault_phase_us || is_too_short(self)) {
+        let is_too_short = |cluster: &Self| {
+            cluster.operation_count < MIN_OPERATIONS || cluster.fault_count < MIN_FAULT_COUNT
+        };
+        while !self.has_violation() && (self.now_us < self.swarm_config.fault_phase_us || is_too_short(self))
+        {
             self.run_next_event();
         }
         recovery::stop_faults(self);
@@ -285,7 +288,8 @@ impl SimCluster {
     fn run_next_event(&mut self) {
         let Some(((time, _), event)) = self.event_queue.pop_first() else { return };
         self.now_us = time;
-        if let Some(resume_at) = event.node().and_then(|id| self.nodes.get(&id)).map(|node| node.frozen_until_us)
+        if let Some(resume_at) =
+            event.node().and_then(|id| self.nodes.get(&id)).map(|node| node.frozen_until_us)
             && resume_at > self.now_us
         {
             return self.schedule_at(resume_at, event);

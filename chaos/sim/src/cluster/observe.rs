@@ -16,7 +16,8 @@ use crate::host::PendingRequest;
 /// Checks a frame that a replica is about to append.
 pub(super) fn check_append(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, frame: &Frame) {
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
-    let (leader_epoch, followed_epoch) = (host.replica.leader_epoch(), host.replica.followed_leader().map(|(_, epoch)| epoch));
+    let (leader_epoch, followed_epoch) =
+        (host.replica.leader_epoch(), host.replica.followed_leader().map(|(_, epoch)| epoch));
     let (shard_kind, previous_frame) = (host.kind, host.log.last().cloned());
     let is_origin_leader = leader_epoch.is_some() && shard_kind == ShardKind::Origin;
     let boot = cluster.process(pid).map(|process| process.boot).unwrap_or_default();
@@ -109,8 +110,11 @@ pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: S
     let reference_end = cluster.checkers.reference.last_seq(shard);
     if is_leader && shard_kind == ShardKind::Origin && committed > reference_end {
         let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
-        let new_frames: Vec<Frame> =
-            host.log.get(index_of(reference_end.next())..=index_of(committed)).map(<[Frame]>::to_vec).unwrap_or_default();
+        let new_frames: Vec<Frame> = host
+            .log
+            .get(index_of(reference_end.next())..=index_of(committed))
+            .map(<[Frame]>::to_vec)
+            .unwrap_or_default();
         cluster.trace.write_line(
             cluster.now_us,
             format_args!("{} commits {shard} from {last_checked} up to {committed}", pid.node),
@@ -142,8 +146,13 @@ pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: S
     }
     let invariant =
         if shard_kind == ShardKind::Mirror { Invariant::OnlyCommittedVisible } else { Invariant::SameBytes };
-    let result =
-        same_bytes::check_commit(&cluster.checkers.reference, pid.node, shard, committed, last_frame.as_ref());
+    let result = same_bytes::check_commit(
+        &cluster.checkers.reference,
+        pid.node,
+        shard,
+        committed,
+        last_frame.as_ref(),
+    );
     cluster.record_result(invariant, result);
 }
 
@@ -166,7 +175,8 @@ pub(super) fn on_ack(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, r
     }
     if let (Some(replica_set), Some(chain_hash), false) = (&replica_set, chain_hash, is_past) {
         let stored_log = |id| cluster.stored_log(id, shard);
-        let result = DurableAck::check_majority("acknowledged", shard, (ack.seq, chain_hash), replica_set, stored_log);
+        let result =
+            DurableAck::check_majority("acknowledged", shard, (ack.seq, chain_hash), replica_set, stored_log);
         cluster.record_result(Invariant::DurableAck, result);
     }
     let Some(PendingRequest::Publish { client, batch_id: batch, publish }) = pending else { return };
@@ -227,7 +237,12 @@ pub(super) fn on_readable(
     }
 }
 
-fn respond_to_client(cluster: &mut SimCluster, client: usize, batch_id: u64, response: Result<Ack, Rejection>) {
+fn respond_to_client(
+    cluster: &mut SimCluster,
+    client: usize,
+    batch_id: u64,
+    response: Result<Ack, Rejection>,
+) {
     let is_failing = cluster.failing_regions.contains_key(&cluster.clients.region_of(client));
     if is_failing || cluster.percent_chance(if cluster.faults_stopped { 0 } else { 4 }) {
         cluster.coverage.hit("network: answer lost");

@@ -9,7 +9,7 @@ use meridian_metadata::members::{
     DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_membership_step,
 };
 use meridian_metadata::placement::{
-    Bootstrap, ChangeReplicaSet, Command, JoinRequest, Placement, ShardRow, reply_from_bytes,
+    Bootstrap, Command, JoinRequest, Placement, PlacementChange, ShardRow, reply_from_bytes,
 };
 use meridian_types::{NodeId, Origin, RegionId, Seq, ShardId};
 
@@ -79,7 +79,7 @@ impl SimCluster {
             replication_factor: self.swarm_config.replication_factors[region] as u8,
             nodes: nodes.iter().map(|id| join_request(*id)).collect(),
         };
-        let log = vec![Command { changes: vec![ChangeReplicaSet::Bootstrap(bootstrap)] }.to_bytes()];
+        let log = vec![Command { changes: vec![PlacementChange::Bootstrap(bootstrap)] }.to_bytes()];
         let mut state = Placement::default();
         let _ = meridian_metadata::StateMachine::apply(&mut state, &log[0]);
         let voters = nodes.into_iter().take(MAX_VOTERS).collect();
@@ -107,9 +107,9 @@ impl SimCluster {
     pub(super) fn reaches_majority(&self, group: usize, id: NodeId) -> bool {
         let voters = &self.placement_groups[group].voters;
         let is_running = |other: &NodeId| {
-            self.nodes
-                .get(other)
-                .is_some_and(|node| node.is_up() && node.placement_group == group && node.frozen_until_us <= self.now_us)
+            self.nodes.get(other).is_some_and(|node| {
+                node.is_up() && node.placement_group == group && node.frozen_until_us <= self.now_us
+            })
         };
         let reachable_voters =
             voters.iter().filter(|voter| is_running(voter) && self.network.is_connected(id, **voter)).count();
@@ -145,8 +145,10 @@ impl SimCluster {
                     .leaderships
                     .insert(leadership, Leadership { node, driver, is_deposed: false });
                 self.coverage.hit("placement: group leader");
-                self.trace
-                    .write_line(self.now_us, format_args!("{node} leads placement of {}", self.placement_groups[group].origin));
+                self.trace.write_line(
+                    self.now_us,
+                    format_args!("{node} leads placement of {}", self.placement_groups[group].origin),
+                );
                 let shards = self.hosted_shards(node);
                 self.step_driver(group, leadership, Input::DesiredShards(shards));
                 self.schedule_after(0, Event::LeadershipTick(group, leadership));
@@ -181,12 +183,16 @@ impl SimCluster {
         let voters: BTreeSet<NodeId> = placement_group.voters.iter().copied().collect();
         let members = desired_members.keys().chain(&voters).map(|id| (*id, member_state(*id))).collect();
         let leader_view = LeaderView { voters, members, is_joint: false };
-        let Some(MembershipStep::SetVoters(voters)) = next_membership_step(VoterPolicy::Placement, &desired_members, &leader_view)
+        let Some(MembershipStep::SetVoters(voters)) =
+            next_membership_step(VoterPolicy::Placement, &desired_members, &leader_view)
         else {
             return;
         };
         self.coverage.hit("placement: others vote");
-        self.trace.write_line(self.now_us, format_args!("{voters:?} vote in {}", self.placement_groups[group].origin));
+        self.trace.write_line(
+            self.now_us,
+            format_args!("{voters:?} vote in {}", self.placement_groups[group].origin),
+        );
         let leader_is_voter = voters.contains(&leader);
         self.placement_groups[group].voters = voters.into_iter().collect();
         if !leader_is_voter {
@@ -196,7 +202,11 @@ impl SimCluster {
 
     fn driver_config(&self, group: usize) -> Config {
         let PlacementGroup { origin, past_shard_holders, .. } = &self.placement_groups[group];
-        Config { home_origin: Some(*origin), past_shard_holders: past_shard_holders.clone(), ..self.swarm_config.driver.clone() }
+        Config {
+            home_origin: Some(*origin),
+            past_shard_holders: past_shard_holders.clone(),
+            ..self.swarm_config.driver.clone()
+        }
     }
 
     /// Deposes the leader, whose driver keeps running for a while. Returns false if there is no leader.
@@ -227,7 +237,8 @@ impl SimCluster {
     }
 
     pub(super) fn leadership_tick(&mut self, group: usize, leadership: u64) {
-        let Some(node) = self.placement_groups[group].leaderships.get(&leadership).map(|leadership| leadership.node)
+        let Some(node) =
+            self.placement_groups[group].leaderships.get(&leadership).map(|leadership| leadership.node)
         else {
             return;
         };
@@ -253,7 +264,9 @@ impl SimCluster {
 
     pub(super) fn step_driver(&mut self, group: usize, leadership_id: u64, input: Input) {
         let now = self.monotonic_time();
-        let Some(leadership) = self.placement_groups[group].leaderships.get_mut(&leadership_id) else { return };
+        let Some(leadership) = self.placement_groups[group].leaderships.get_mut(&leadership_id) else {
+            return;
+        };
         let Some(node) = self.nodes.get(&leadership.node).filter(|node| node.is_up()) else { return };
         let mut effects = Vec::new();
         let (coverage_label, is_deposed) = (labels::driver_input_label(&input), leadership.is_deposed);
@@ -287,7 +300,7 @@ impl SimCluster {
         &mut self,
         group: usize,
         proposer: Option<(u64, NodeId, bool)>,
-        changes: Vec<ChangeReplicaSet>,
+        changes: Vec<PlacementChange>,
     ) {
         let command = Command { changes }.to_bytes();
         let has_quorum = match proposer {
@@ -408,7 +421,13 @@ impl SimCluster {
             };
             let (committed_in_epoch, durable_seq) = (host.replica.is_settled(), host.replica.durable_seq());
             let caught_up_learner = learner.filter(|node| is_caught_up(*node));
-            led_shards.push(LeaderReport { shard: *shard, epoch, committed_in_epoch, durable_seq, caught_up_learner });
+            led_shards.push(LeaderReport {
+                shard: *shard,
+                epoch,
+                committed_in_epoch,
+                durable_seq,
+                caught_up_learner,
+            });
         }
         let disk_full = process.volume.is_full();
         let heartbeat = Heartbeat { node: pid.node, boot: process.boot, disk_full, led_shards };

@@ -92,7 +92,8 @@ fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<
         }
         let damaged_frames = damaged_frames(id);
         if damaged_frames > 0 {
-            let first_damaged = process.and_then(|process| process.reader.quarantine().first_damaged_from(shard, Seq(1)));
+            let first_damaged =
+                process.and_then(|process| process.reader.quarantine().first_damaged_from(shard, Seq(1)));
             return Some(format!("{damaged_frames} frames are damaged at node {id}, from {first_damaged:?}"));
         }
         if *id == elected.node && host.replica.leader_epoch() != Some(elected.epoch) {
@@ -122,12 +123,16 @@ pub(super) fn run_final_checks(cluster: &mut SimCluster) {
     let (mut compared_frames, mut retained) = (0, 0);
     for region in 0..cluster.swarm_config.region_count {
         for shard in cluster.shards() {
-            let current_nodes = cluster.nodes.values().filter(|node| node.placement_group == cluster.current_groups[region]);
+            let current_nodes =
+                cluster.nodes.values().filter(|node| node.placement_group == cluster.current_groups[region]);
             let newest = current_nodes.max_by_key(|node| node.placement_applied);
-            let members = newest.and_then(|node| node.placement.shard(shard)).map(|newest| newest.members.clone());
+            let members =
+                newest.and_then(|node| node.placement.shard(shard)).map(|newest| newest.members.clone());
             for id in members.unwrap_or_default() {
                 let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
-                if process.is_some_and(|process| process.reader.quarantine().damaged_and_repaired_counts(shard).0 > 0) {
+                if process.is_some_and(|process| {
+                    process.reader.quarantine().damaged_and_repaired_counts(shard).0 > 0
+                }) {
                     cluster.coverage.hit("end: damaged, and nobody to repair it");
                     continue;
                 }
@@ -151,8 +156,12 @@ pub(super) fn run_final_checks(cluster: &mut SimCluster) {
     }
     cluster.coverage.add("end: frame compared", compared_frames);
     cluster.coverage.add("end: kept row compared", retained);
-    let surviving_seqs: Vec<(ShardId, Seq)> =
-        cluster.past_incarnations.surviving_seqs.iter().map(|(shard, retained)| (*shard, *retained)).collect();
+    let surviving_seqs: Vec<(ShardId, Seq)> = cluster
+        .past_incarnations
+        .surviving_seqs
+        .iter()
+        .map(|(shard, retained)| (*shard, *retained))
+        .collect();
     for (shard, retained) in surviving_seqs {
         let result = incarnations::check_survived(shard, retained, restore::shard_end(cluster, shard));
         cluster.record_result(Invariant::SurvivorDataRetained, result);
@@ -187,18 +196,27 @@ fn read_all_frames(
 /// Checks that a node can read every event of `shard` that all regions retain.
 fn check_retained_readable(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Result<(), String> {
     let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()).ok_or("it is down")?;
-    let committed_frames = cluster.checkers.reference.frames_between(shard, Seq(1), restore::shard_end(cluster, shard));
+    let committed_frames =
+        cluster.checkers.reference.frames_between(shard, Seq(1), restore::shard_end(cluster, shard));
     let event_headers = committed_frames.iter().map(|frame| frame.header).filter(|header| header.events > 0);
-    let lane_ends: BTreeMap<Lane, Offset> = event_headers.map(|header| (header.lane(), header.next_offset())).collect();
+    let lane_ends: BTreeMap<Lane, Offset> =
+        event_headers.map(|header| (header.lane(), header.next_offset())).collect();
     for (lane, end) in lane_ends.into_iter().filter(|_| cluster.retention.is_some()) {
         let mut next_offset = cluster.checkers.retention.retained_from(lane);
         while next_offset < end {
-            let read = process.reader.lane_frames(lane, next_offset, 1 << 20).map_err(|error| error.to_string())?;
+            let read =
+                process.reader.lane_frames(lane, next_offset, 1 << 20).map_err(|error| error.to_string())?;
             let first_offset = read.frames.first().map_or(end, |frame| frame.header.base_offset);
             if first_offset > next_offset {
-                return cluster.checkers.retention.check_gap(&format!("node {id}"), lane, next_offset, first_offset);
+                return cluster.checkers.retention.check_gap(
+                    &format!("node {id}"),
+                    lane,
+                    next_offset,
+                    first_offset,
+                );
             }
-            next_offset = read.frames.iter().map(|frame| frame.header.next_offset()).fold(next_offset, Offset::max);
+            next_offset =
+                read.frames.iter().map(|frame| frame.header.next_offset()).fold(next_offset, Offset::max);
         }
     }
     Ok(())

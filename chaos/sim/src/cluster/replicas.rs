@@ -26,11 +26,16 @@ impl SimCluster {
         let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
         let Some(host) = process.hosts.get_mut(&shard) else { return };
         let marks_before = host.replica.marks();
-        self.coverage.hit(format!("{} takes {}", labels::role_label(host), labels::replica_input_label(&input)));
+        self.coverage.hit(format!(
+            "{} takes {}",
+            labels::role_label(host),
+            labels::replica_input_label(&input)
+        ));
         let mut effects = Vec::new();
         host.replica.step(input, now, &mut effects);
         // Truncate `host.log` to match the replica, whether or not the truncation is also written to disk.
-        let appended_count = effects.iter().filter(|effect| matches!(effect, Effect::Append(_))).count() as u64;
+        let appended_count =
+            effects.iter().filter(|effect| matches!(effect, Effect::Append(_))).count() as u64;
         let retained_count = host.replica.log_end().seq.0 - appended_count;
         host.log.truncate(usize::try_from(retained_count).unwrap_or(usize::MAX));
         for effect in effects {
@@ -45,7 +50,9 @@ impl SimCluster {
         self.schedule_applied_mark(pid, shard);
         observe::check_flush_counts(self, pid, shard);
         observe::check_committed(self, pid, shard);
-        let (stored_seq, Some(process)) = (self.last_synced_seq(id, shard), self.process(pid)) else { return };
+        let (stored_seq, Some(process)) = (self.last_synced_seq(id, shard), self.process(pid)) else {
+            return;
+        };
         let marks_after = process.hosts.get(&shard).map(|host| host.replica.marks()).unwrap_or(marks_before);
         let indexed_seq = if marks_after.applied == marks_before.applied {
             marks_after.applied
@@ -78,7 +85,10 @@ impl SimCluster {
                 if mutant::is(Mutant::TruncationNotWritten) && !self.is_in_doubt(pid, shard) => {}
             Effect::Truncate { after } => self.truncate_log(pid, shard, after),
             Effect::Promise(promise) => {
-                self.trace.write_line(self.now_us, format_args!("{local_node} promises {} of {shard}", promise.epoch));
+                self.trace.write_line(
+                    self.now_us,
+                    format_args!("{local_node} promises {} of {shard}", promise.epoch),
+                );
                 if let Some(process) = self.process(pid) {
                     process.submit(shard);
                     process.write_queue.write_promise(promise);
@@ -89,7 +99,10 @@ impl SimCluster {
             }
             Effect::WriteDoubt { from: Some(_) } if mutant::is(Mutant::DoubtNotWritten) => {}
             Effect::WriteDoubt { from } => {
-                self.trace.write_line(self.now_us, format_args!("{local_node} is in doubt of {shard} from {from:?}"));
+                self.trace.write_line(
+                    self.now_us,
+                    format_args!("{local_node} is in doubt of {shard} from {from:?}"),
+                );
                 if let Some(process) = self.process(pid) {
                     process.submit(shard);
                     process.write_queue.write_doubt(shard, from);
@@ -164,13 +177,20 @@ impl SimCluster {
     fn truncate_log(&mut self, pid: ProcessId, shard: ShardId, last_retained: LogPoint) {
         self.trace.write_line(
             self.now_us,
-            format_args!("{} truncates {shard} after {}:{}", pid.node, last_retained.epoch, last_retained.seq),
+            format_args!(
+                "{} truncates {shard} after {}:{}",
+                pid.node, last_retained.epoch, last_retained.seq
+            ),
         );
         self.mutant_report_truncated(pid, shard);
         let Some(process) = self.process(pid) else { return };
         process.submit(shard);
         if let Some(host) = process.hosts.get_mut(&shard) {
-            while host.unapplied_frames.pop_back_if(|frame| frame.effects.header.seq > last_retained.seq).is_some() {}
+            while host
+                .unapplied_frames
+                .pop_back_if(|frame| frame.effects.header.seq > last_retained.seq)
+                .is_some()
+            {}
         }
         process.write_queue.truncate(shard, last_retained);
     }
@@ -198,7 +218,8 @@ impl SimCluster {
         let stored = self.nodes.get(&pid.node).and_then(|node| node.stored_logs.get(&shard));
         let result = promises::check_fence_response(pid.node, shard, &response, stored);
         self.record_result(Invariant::PromisesHold, result);
-        self.trace.write_line(self.now_us, format_args!("{} answers a fence of {shard}: {response:?}", pid.node));
+        self.trace
+            .write_line(self.now_us, format_args!("{} answers a fence of {shard}: {response:?}", pid.node));
         let (requested_epoch, promised_epoch) = match response {
             FenceResponse::Promised { epoch, .. } => (epoch, epoch),
             FenceResponse::Rejected { epoch, promised: promised_epoch } => (epoch, promised_epoch),
@@ -214,7 +235,9 @@ impl SimCluster {
                     let doubt_from = doubt_from.filter(|_| !mutant::is(Mutant::DoubtCounts));
                     driver::FenceOutcome::Promised { end, unsure_from: doubt_from }
                 }
-                _ if epoch == requested_epoch || epoch < promised_epoch => driver::FenceOutcome::Rejected { promised: promised_epoch },
+                _ if epoch == requested_epoch || epoch < promised_epoch => {
+                    driver::FenceOutcome::Rejected { promised: promised_epoch }
+                }
                 _ => {
                     host.pending_fences.push((epoch, requester));
                     continue;
@@ -237,7 +260,8 @@ impl SimCluster {
         let index = process.index.clone();
         let Some(host) = process.hosts.get_mut(&shard) else { return };
         let applied_seq = host.replica.marks().applied;
-        let frame_count = usize::try_from(through.0 - applied_seq.0).unwrap_or(usize::MAX).min(host.unapplied_frames.len());
+        let frame_count =
+            usize::try_from(through.0 - applied_seq.0).unwrap_or(usize::MAX).min(host.unapplied_frames.len());
         let frames: Vec<UnappliedFrame> = host.unapplied_frames.drain(..frame_count).collect();
         if frames.iter().any(|frame| !frame.is_flushed) {
             let message = format!(
@@ -296,7 +320,8 @@ impl SimCluster {
         let previous_epoch = host.replica.leader_epoch();
         let previous_set = host.replica_set.clone();
         let boot = if mutant::is(Mutant::RestartedLeads) { boot } else { elected.boot };
-        let election = Election { epoch: elected.epoch, leader: elected.node, boot, replica_set: set.clone() };
+        let election =
+            Election { epoch: elected.epoch, leader: elected.node, boot, replica_set: set.clone() };
         if elected.node == local_node && previous_epoch != Some(elected.epoch) {
             // Store the replica set before stepping the replica, because a sole replica commits frames as soon as it
             // is elected.
@@ -312,8 +337,10 @@ impl SimCluster {
         });
         if leader_epoch.is_some() && leader_epoch != previous_epoch {
             self.coverage.hit("replica: begins to lead");
-            self.trace
-                .write_line(self.now_us, format_args!("{local_node} leads {shard} in {:?} over {members:?}", leader_epoch));
+            self.trace.write_line(
+                self.now_us,
+                format_args!("{local_node} leads {shard} in {:?} over {members:?}", leader_epoch),
+            );
             self.inject_targeted_fault(local_node);
         }
     }

@@ -74,7 +74,8 @@ pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
     // left out of the new replica set.
     let may_be_unreachable = survivors.len() <= cluster.swarm_config.replication_factors[region] as usize;
     // The placement group and every replica set must lose their majority, or they would keep running.
-    let mut member_sets = vec![survivors.clone(), cluster.placement_groups[cluster.current_groups[region]].voters.clone()];
+    let mut member_sets =
+        vec![survivors.clone(), cluster.placement_groups[cluster.current_groups[region]].voters.clone()];
     for (_, row) in placement.shards() {
         member_sets.push(row.members.clone());
         member_sets.extend(row.previous_members.clone());
@@ -145,9 +146,11 @@ pub(super) fn restore(cluster: &mut SimCluster, region: usize) {
         cluster.commit_catalog_change(Change::RegisterNode(node_row(id, region)));
         new_nodes.push(id);
     }
-    let shards: Vec<ShardId> =
-        (0..cluster.swarm_config.shard_count).map(|no| ShardId { origin: old_origin, no: ShardNo(no) }).collect();
-    let recovered_seqs: Vec<Seq> = shards.iter().map(|shard| max_reachable_applied(cluster, *shard)).collect();
+    let shards: Vec<ShardId> = (0..cluster.swarm_config.shard_count)
+        .map(|no| ShardId { origin: old_origin, no: ShardNo(no) })
+        .collect();
+    let recovered_seqs: Vec<Seq> =
+        shards.iter().map(|shard| max_reachable_applied(cluster, *shard)).collect();
     for (shard, reported_seq) in shards.iter().zip(&recovered_seqs) {
         cluster.past_incarnations.reported_seqs.insert(*shard, *reported_seq);
         let chain_hashes = all_chain_hashes(cluster, *shard);
@@ -177,7 +180,8 @@ pub(super) fn restore(cluster: &mut SimCluster, region: usize) {
         return;
     };
     cluster.coverage.hit("operator: a region is restored");
-    let placement_group = cluster.bootstrap_group(region, row.origin(), row.founders.clone(), row.past_shard_holders());
+    let placement_group =
+        cluster.bootstrap_group(region, row.origin(), row.founders.clone(), row.past_shard_holders());
     cluster.current_groups[region] = placement_group;
     for id in new_nodes {
         let catalog = (cluster.catalog.state.clone(), cluster.catalog.log.len());

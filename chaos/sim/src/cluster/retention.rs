@@ -34,10 +34,15 @@ pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
     let roll_file = cluster.percent_chance(20);
     let Some(process) = cluster.process(pid) else { return };
     let (active_file, _) = process.volume.reader().write_position();
-    let mut dead_space: Vec<(u64, u64)> =
-        process.index.dead_bytes_by_file().into_iter().map(|(file, dead_space)| (dead_space.bytes, file)).collect();
+    let mut dead_space: Vec<(u64, u64)> = process
+        .index
+        .dead_bytes_by_file()
+        .into_iter()
+        .map(|(file, dead_space)| (dead_space.bytes, file))
+        .collect();
     dead_space.retain(|(_, file)| {
-        *file < active_file && process.settler.settled_files.iter().all(|(settled_file, _)| settled_file != file)
+        *file < active_file
+            && process.settler.settled_files.iter().all(|(settled_file, _)| settled_file != file)
     });
     dead_space.sort_unstable();
     process.settler.pending_files =
@@ -128,7 +133,8 @@ pub(super) fn on_frames_rewritten(
     if let Some(host) = process.hosts.get_mut(&shard) {
         host.has_dropped_frames = true;
     }
-    let result = compaction_result.map_or(Ok(()), |compaction_result| process.index.apply_compaction(shard, &compaction_result, now));
+    let result = compaction_result
+        .map_or(Ok(()), |compaction_result| process.index.apply_compaction(shard, &compaction_result, now));
     cluster.record_result(Invariant::CoreAssertions, result.map_err(|error| error.to_string()));
     let delay = cluster.random_up_to(5_000);
     cluster.schedule_after(delay, Event::SettleFiles(pid));
@@ -150,7 +156,8 @@ pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
         Ok(marks) => marks,
         Err(error) => return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string())),
     };
-    let applied_seqs: Vec<(ShardId, Seq)> = marks.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
+    let applied_seqs: Vec<(ShardId, Seq)> =
+        marks.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
     let settled_files = std::mem::take(&mut process.settler.settled_files);
     let mut released_files = Vec::new();
     if !settled_files.is_empty() {
@@ -164,9 +171,10 @@ pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
             Err(_) => return cluster.crash(pid.node, true),
         }
         cluster.coverage.add("dropping: file released", released_files.len() as u64);
-        cluster
-            .trace
-            .write_line(cluster.now_us, format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node));
+        cluster.trace.write_line(
+            cluster.now_us,
+            format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node),
+        );
     }
     process.settler.settled_files =
         settled_files.into_iter().filter(|(file, _)| !released_files.contains(file)).collect();

@@ -35,7 +35,13 @@ pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request
                     PendingRequest::Confirm { connection, from: from_seq, chain_hash_before },
                 );
             }
-            FeedInput::Fetch { shard, from: from_seq, through: None, prev_chain_hash: chain_hash_before, mark }
+            FeedInput::Fetch {
+                shard,
+                from: from_seq,
+                through: None,
+                prev_chain_hash: chain_hash_before,
+                mark,
+            }
         }
         LinkEffect::Credit(bytes) => FeedInput::Credit(bytes),
         LinkEffect::Withdraw(bytes) => FeedInput::Withdraw(bytes),
@@ -134,12 +140,18 @@ fn check_durable_mark(
         group.region == region && u32::from(group.origin.incarnation.0) == mark.incarnation_and_epoch.0
     };
     let Some(group) = cluster.placement_groups.iter().position(hosts_mirror) else { return };
-    let sets_through = |through| cluster.replica_sets.range((group, shard, LeaderEpoch(0))..=(group, shard, through));
-    let Some(newest_version) = sets_through(mark.incarnation_and_epoch.1).next_back().map(|(_, set)| set.version) else { return };
+    let sets_through =
+        |through| cluster.replica_sets.range((group, shard, LeaderEpoch(0))..=(group, shard, through));
+    let Some(newest_version) =
+        sets_through(mark.incarnation_and_epoch.1).next_back().map(|(_, set)| set.version)
+    else {
+        return;
+    };
     let stored_log = |id: NodeId| cluster.stored_log(id, shard);
     let status = format!("durable in region {region}, by node {}", pid.node);
-    let check_set =
-        |set: &ReplicaSet| DurableAck::check_majority(&status, shard, (mark.seq, chain_hash), set, stored_log);
+    let check_set = |set: &ReplicaSet| {
+        DurableAck::check_majority(&status, shard, (mark.seq, chain_hash), set, stored_log)
+    };
     // The set may change while a mark crosses the WAN, and a replica that left truncates its log. The frame is still durable if a majority
     // of a later set has it, because only that set elects leaders from then on.
     let all_sets = sets_through(LeaderEpoch(u32::MAX)).map(|(_, set)| set);
@@ -155,7 +167,8 @@ fn check_durable_mark(
 /// Passes an input to the source's feed state machine and executes the resulting effects.
 pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: FeedInput) {
     let Some(source_pid) = cluster.connections.get(&connection).map(|entry| entry.source) else { return };
-    let Some(session) = cluster.process(source_pid).and_then(|process| process.sessions.get_mut(&connection)) else {
+    let Some(session) = cluster.process(source_pid).and_then(|process| process.sessions.get_mut(&connection))
+    else {
         return;
     };
     let mirror_node = session.mirror_node;
@@ -201,14 +214,18 @@ pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: Fee
                 });
                 if let FeedEffect::Push { frames, .. } = &reply {
                     let name = format!("node {mirror_node}");
-                    let verdict =
-                        committed_visible::check_sent(&cluster.checkers.reference, source_pid.node, &name, frames);
+                    let verdict = committed_visible::check_sent(
+                        &cluster.checkers.reference,
+                        source_pid.node,
+                        &name,
+                        frames,
+                    );
                     cluster.record_result(Invariant::OnlyCommittedVisible, verdict);
                 }
                 let reply = match reply {
                     FeedEffect::Reject { shard, reason, last_seq, message } => {
                         let replica_nodes = other_voters(cluster, source_pid.node, shard);
-                        SourceMessage::Rejected { shard, reason,  last_seq, message, replica_nodes }
+                        SourceMessage::Rejected { shard, reason, last_seq, message, replica_nodes }
                     }
                     reply => SourceMessage::Feed(reply),
                 };
@@ -235,7 +252,11 @@ pub(super) fn session_tick(cluster: &mut SimCluster, connection: u64, tick_count
             step_session(cluster, connection, FeedInput::ReplicaRemoved(shard));
         }
     }
-    step_session(cluster, connection, FeedInput::SendMarks { include_unchanged: tick_count.is_multiple_of(10) });
+    step_session(
+        cluster,
+        connection,
+        FeedInput::SendMarks { include_unchanged: tick_count.is_multiple_of(10) },
+    );
     cluster.schedule_after(100_000, Event::SessionTick(connection, tick_count + 1));
 }
 

@@ -153,7 +153,8 @@ fn skip_to_checkpoint(
         );
         return false;
     };
-    let skipped_frames = cluster.checkers.reference.frames_between(shard, next_seq, dropped_run.last_seq()).to_vec();
+    let skipped_frames =
+        cluster.checkers.reference.frames_between(shard, next_seq, dropped_run.last_seq()).to_vec();
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
         return false;
     };
@@ -168,7 +169,12 @@ fn skip_to_checkpoint(
     cluster.coverage.hit("dropping: a log skips to a checkpoint");
     cluster.trace.write_line(
         cluster.now_us,
-        format_args!("{} goes on in {shard} behind {} to {}", pid.node, dropped_run.first_seq(), dropped_run.last_seq()),
+        format_args!(
+            "{} goes on in {shard} behind {} to {}",
+            pid.node,
+            dropped_run.first_seq(),
+            dropped_run.last_seq()
+        ),
     );
     rows::check_rows(cluster, pid, shard);
     let reported_run = match last_header.filter(|_| mutant::is(Mutant::SliceSkipped)) {

@@ -19,7 +19,9 @@ const TRUNCATED_FRAMES: usize = 3;
 pub(super) fn check_released_truncation(cluster: &mut SimCluster) {
     let running_nodes: Vec<NodeId> =
         cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
-    let Some(id) = cluster.pick_random(&running_nodes).filter(|_| cluster.retention.is_some()) else { return };
+    let Some(id) = cluster.pick_random(&running_nodes).filter(|_| cluster.retention.is_some()) else {
+        return;
+    };
     let Some(process) = cluster.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
     // Choose a shard with no queued writes, because this check writes to the volume directly.
     let mut idle_hosts = process.hosts.iter().filter(|(shard, _)| process.write_queue.is_idle_for(**shard));

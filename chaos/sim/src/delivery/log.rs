@@ -26,7 +26,12 @@ impl<A> CoordinatorLog<A> {
     /// Creates a log with a random frame size, which may be small enough to split a change across frames.
     pub fn new(env: &mut Environment<'_>) -> Self {
         let backlog = RowBacklog::new(1 << env.rng.random_range(6..14));
-        Self { committed_rows: BTreeMap::new(), backlog, pending_responses: Vec::new(), in_flight: Default::default() }
+        Self {
+            committed_rows: BTreeMap::new(),
+            backlog,
+            pending_responses: Vec::new(),
+            in_flight: Default::default(),
+        }
     }
 
     pub fn append(&mut self, change: Vec<StateRow>) {
@@ -70,7 +75,8 @@ impl<A> CoordinatorLog<A> {
 
     fn commit_frames(&mut self, frame_count: usize) {
         let frame_count = frame_count.min(self.in_flight.0.len());
-        self.committed_rows.extend(self.in_flight.0.drain(..frame_count).flatten().map(|row| (row.key, row.value)));
+        self.committed_rows
+            .extend(self.in_flight.0.drain(..frame_count).flatten().map(|row| (row.key, row.value)));
     }
 
     /// Returns the committed rows whose keys start with `prefix`.

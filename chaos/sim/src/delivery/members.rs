@@ -78,15 +78,19 @@ impl Member {
         let mut cursor = Cursor::start(STREAM);
         for lane in self.assigned_partitions.keys().flat_map(|partition| lanes_of(*partition)) {
             let handled_offset = self.handled_cursor.next(lane.origin, lane.partition);
-            let read_offset = handled_offset.plus(READ_AHEAD_EVENTS).min(end.next(lane.origin, lane.partition));
+            let read_offset =
+                handled_offset.plus(READ_AHEAD_EVENTS).min(end.next(lane.origin, lane.partition));
             cursor.set(
                 lane.origin,
                 lane.partition,
                 if mutant::is(Mutant::CommitsWhatWasRead) { read_offset } else { handled_offset },
             );
         }
-        let owned_partitions =
-            self.assigned_partitions.values().map(|assignment| (assignment.partition, assignment.epoch)).collect();
+        let owned_partitions = self
+            .assigned_partitions
+            .values()
+            .map(|assignment| (assignment.partition, assignment.epoch))
+            .collect();
         Message::Commit { member: self.id.clone(), owned_partitions, cursor }
     }
 
@@ -102,7 +106,11 @@ impl Member {
             // back.
             if is_new || !assignment.is_revoked && !old_assignment.contains_key(&assignment.partition) {
                 for lane in lanes_of(assignment.partition) {
-                    self.handled_cursor.set(lane.origin, lane.partition, cursor.next(lane.origin, lane.partition));
+                    self.handled_cursor.set(
+                        lane.origin,
+                        lane.partition,
+                        cursor.next(lane.origin, lane.partition),
+                    );
                 }
             } else if !old_assignment.contains_key(&assignment.partition) {
                 continue;
@@ -214,7 +222,9 @@ impl GroupSim {
         let index = |id: &Arc<str>| self.members.iter().position(|member| member.id == *id);
         match message {
             Message::Heartbeat(heartbeat) => self.on_heartbeat(env, heartbeat),
-            Message::Commit { member, owned_partitions, cursor } => self.on_commit(env, member, owned_partitions, &cursor),
+            Message::Commit { member, owned_partitions, cursor } => {
+                self.on_commit(env, member, owned_partitions, &cursor)
+            }
             Message::Assignment { member, generation, assigned_partitions, cursor } => {
                 if let Some(index) = index(&member) {
                     self.members[index].apply_assignment(generation, assigned_partitions, &cursor);
@@ -235,7 +245,10 @@ impl GroupSim {
                         && owned_partitions.contains(&(*partition, assignment.epoch))
                         && is_committed(*partition))
                 });
-                env.coverage.add("group: a partition is handed over", (assigned_before - assigned_partitions.len()) as u64);
+                env.coverage.add(
+                    "group: a partition is handed over",
+                    (assigned_before - assigned_partitions.len()) as u64,
+                );
             }
             Message::Fenced(member) => {
                 if let Some(index) = index(&member) {
@@ -250,9 +263,11 @@ impl GroupSim {
         if !self.departed_members.accept_heartbeat(&heartbeat, now.instant) {
             return;
         }
-        let Ok(outcome) =
-            self.group.on_heartbeat(heartbeat, env.partition_count, LogTime { now, last_hlc: &|_| Hlc::ZERO })
-        else {
+        let Ok(outcome) = self.group.on_heartbeat(
+            heartbeat,
+            env.partition_count,
+            LogTime { now, last_hlc: &|_| Hlc::ZERO },
+        ) else {
             env.coverage.hit("group: a member is fenced");
             return self.network.send(env, Message::Fenced(member));
         };
@@ -278,21 +293,32 @@ impl GroupSim {
         {
             (committer, claimed_epochs[0].1) = (owned.owner.clone().unwrap_or(committer), owned.epoch);
         }
-        let commit = Commit { owned_epochs: &claimed_epochs, cursor, notes: &BTreeMap::new(), allow_rewind: false };
-        let (lost_partitions, changed_partitions) = self.group.commit(&committer, commit, env.partition_count, env.clocks().time);
+        let commit =
+            Commit { owned_epochs: &claimed_epochs, cursor, notes: &BTreeMap::new(), allow_rewind: false };
+        let (lost_partitions, changed_partitions) =
+            self.group.commit(&committer, commit, env.partition_count, env.clocks().time);
         env.coverage.add("group: a commit is refused", lost_partitions.len() as u64);
         partitions.retain(|(partition, _)| !lost_partitions.contains(partition));
         for (partition, epoch) in &partitions {
             env.record_result(Invariant::OneHolder, self.ownership.check_commit(&member, *partition, *epoch));
         }
         self.log.append(
-            changed_partitions.iter().filter_map(|partition| self.group.positions_row(&self.id, *partition)).collect(),
+            changed_partitions
+                .iter()
+                .filter_map(|partition| self.group.positions_row(&self.id, *partition))
+                .collect(),
         );
         let mut accepted_cursor = Cursor::start(STREAM);
-        for (lane, next_offset) in cursor.lanes().filter(|(lane, _)| !lost_partitions.contains(&lane.partition)) {
+        for (lane, next_offset) in
+            cursor.lanes().filter(|(lane, _)| !lost_partitions.contains(&lane.partition))
+        {
             accepted_cursor.set(lane.origin, lane.partition, next_offset);
         }
-        self.log.queue_response(Message::Committed { member, owned_partitions: partitions, cursor: accepted_cursor });
+        self.log.queue_response(Message::Committed {
+            member,
+            owned_partitions: partitions,
+            cursor: accepted_cursor,
+        });
     }
 
     /// Checks an assignment or records a commit acknowledgement, at the moment that the coordinator sends it.
@@ -317,7 +343,8 @@ impl GroupSim {
 
     /// Restores the group from the log.
     fn load_group(&self, env: &Environment<'_>) -> Group {
-        let stored_row = self.log.rows_with_prefix(&self.id.group_key()).pop().and_then(|row| decode_group(&row.value));
+        let stored_row =
+            self.log.rows_with_prefix(&self.id.group_key()).pop().and_then(|row| decode_group(&row.value));
         let positions = self.log.rows_with_prefix(&self.id.positions_prefix());
         stored_row
             .and_then(|stored_row| Group::from_rows(&stored_row, &positions, env.clocks().instant))
@@ -341,7 +368,10 @@ impl GroupSim {
     }
 
     pub fn run_final_checks(&self, env: &mut Environment<'_>) {
-        env.record_result(Invariant::NoEventLost, self.handled_events.check_handled_before(&env.stream_end, |_| false));
+        env.record_result(
+            Invariant::NoEventLost,
+            self.handled_events.check_handled_before(&env.stream_end, |_| false),
+        );
         env.record_result(
             Invariant::CommittedWasHandled,
             self.handled_events.check_stored_cursor(&self.load_group(env).cursor(|_| true)),

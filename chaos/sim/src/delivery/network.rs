@@ -23,13 +23,18 @@ impl<M: Clone> LossyNetwork<M> {
         for _ in 0..delivery_count {
             let max_delay_ms = if env.fault_chance(40) { 4_000 } else { 40 };
             self.sent_count += 1;
-            self.in_flight
-                .insert((env.now_ms + env.rng.random_range(0..max_delay_ms), self.sent_count), message.clone());
+            self.in_flight.insert(
+                (env.now_ms + env.rng.random_range(0..max_delay_ms), self.sent_count),
+                message.clone(),
+            );
         }
     }
 
     /// Removes and returns the next message that has arrived by `now`.
     pub fn receive(&mut self, now: u64) -> Option<M> {
-        self.in_flight.first_entry().filter(|earliest| earliest.key().0 <= now).map(|earliest| earliest.remove())
+        self.in_flight
+            .first_entry()
+            .filter(|earliest| earliest.key().0 <= now)
+            .map(|earliest| earliest.remove())
     }
 }

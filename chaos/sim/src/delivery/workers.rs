@@ -24,7 +24,7 @@ use super::log::CoordinatorLog;
 use super::network::LossyNetwork;
 use crate::check::Invariant;
 use crate::check::handled::HandledEvents;
-use crate::check::holders::{OwnershipChecker, Lease};
+use crate::check::holders::{Lease, OwnershipChecker};
 use crate::check::settled::SettledEvents;
 
 const LEASE_MS: u64 = 1_000;
@@ -129,7 +129,8 @@ impl QueueSim {
         }
         let lane = env.random_lane();
         let start_offset = self.queue.read_cursor().next(lane.origin, lane.partition);
-        let offsets = start_offset.0..env.stream_end.next(lane.origin, lane.partition).0.min(start_offset.0 + 4);
+        let offsets =
+            start_offset.0..env.stream_end.next(lane.origin, lane.partition).0.min(start_offset.0 + 4);
         let event =
             |offset| v1::StoredEvent { offset, key: Some(key_bytes(offset)), ..v1::StoredEvent::default() };
         self.queue.on_events(lane, Hlc::at(env.clocks().time), offsets.map(event).collect(), env.clocks());
@@ -147,7 +148,8 @@ impl QueueSim {
             let (position, lease_id, expires_at_ms) =
                 (leased.position, leased.lease_id, env.to_simulated_ms(leased.expires_at));
             let key = self.queue.settings.ordered_by_key.then(|| ordering_key(position.offset.0));
-            let leased = Message::Leased(Lease { position, lease_id, key, granted_at_ms: env.now_ms, expires_at_ms });
+            let leased =
+                Message::Leased(Lease { position, lease_id, key, granted_at_ms: env.now_ms, expires_at_ms });
             if mutant::is(Mutant::LeasedBeforeKept) {
                 self.send_response(env, leased)
             } else {
@@ -189,7 +191,9 @@ impl QueueSim {
         self.dead_letter_retry_at = env.now_ms + DEAD_LETTER_RETRY_MS;
         let batch = pending_batch.unwrap_or_else(|| {
             let (producer, sequence) = match self.queue.last_dead_letter_batch() {
-                Some(last_batch) => (last_batch.producer, last_batch.sequence.plus(last_batch.letters.len() as u32)),
+                Some(last_batch) => {
+                    (last_batch.producer, last_batch.sequence.plus(last_batch.letters.len() as u32))
+                }
                 None => (ProducerId(env.step as i64), Sequence::ZERO),
             };
             let letters = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
@@ -220,7 +224,11 @@ impl QueueSim {
         if letters.is_empty() {
             return;
         }
-        self.queue.redrive(RedriveBatch { lane: dead_letter_lane(), start_offset, letters }, u32::MAX, &request_id);
+        self.queue.redrive(
+            RedriveBatch { lane: dead_letter_lane(), start_offset, letters },
+            u32::MAX,
+            &request_id,
+        );
         for position in &self.dead_letters[start_offset.0 as usize..self.redriven_offset().0 as usize] {
             env.coverage.hit("queue: a dead letter is retried");
             self.settled_events.record_redrive(*position, env.step);
@@ -237,7 +245,11 @@ impl QueueSim {
                 }
                 match outcome {
                     Outcome::Extend(_) => {
-                        return self.queue_response(Message::Extended(position, lease_id, env.now_ms + LEASE_MS));
+                        return self.queue_response(Message::Extended(
+                            position,
+                            lease_id,
+                            env.now_ms + LEASE_MS,
+                        ));
                     }
                     // Completion counts from the next simulation step, because any redrive in this step came first.
                     Outcome::Done => self.queue_response(Message::Done(position, env.step + 1)),
@@ -249,7 +261,9 @@ impl QueueSim {
                 let end_offset = self.store_dead_letters(env, &batch);
                 self.network.send(env, Message::DeadLettersPublished(batch, coordinator, end_offset));
             }
-            Message::DeadLettersPublished(batch, coordinator, end_offset) if coordinator == self.coordinator_generation => {
+            Message::DeadLettersPublished(batch, coordinator, end_offset)
+                if coordinator == self.coordinator_generation =>
+            {
                 self.queue.on_dead_letters_stored(&batch, (dead_letter_lane(), end_offset));
                 self.dead_letter_retry_at = 0;
             }
@@ -304,9 +318,9 @@ impl QueueSim {
         if let Some(jump_time) = env.last_clock_jump_ms {
             self.ownership.forget_leases_before(jump_time);
         }
-        let result = self
-            .handled_events
-            .check_handled_before(&self.queue.cursor(), |position| self.settled_events.was_dead_lettered(position));
+        let result = self.handled_events.check_handled_before(&self.queue.cursor(), |position| {
+            self.settled_events.was_dead_lettered(position)
+        });
         env.record_result(Invariant::NoEventLost, result);
     }
 
@@ -317,7 +331,10 @@ impl QueueSim {
 
     /// Checks that every event was handled. By now all dead letters were redriven to workers that no longer fail.
     pub fn run_final_checks(&self, env: &mut Environment<'_>) {
-        env.record_result(Invariant::NoEventLost, self.handled_events.check_handled_before(&env.stream_end, |_| false));
+        env.record_result(
+            Invariant::NoEventLost,
+            self.handled_events.check_handled_before(&env.stream_end, |_| false),
+        );
     }
 }
 

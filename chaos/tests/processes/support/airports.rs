@@ -51,7 +51,12 @@ pub fn load_airports(test_name: &str) -> Option<Vec<Airport>> {
             let mut decoder = flate2::read::MultiGzDecoder::new(compressed);
             decoder.read_to_string(&mut text).expect("the data can be unpacked");
             let lines: Vec<String> = text.lines().map(str::to_owned).collect();
-            assert_eq!(lines.len() as u64, *flight_count, "{} is not the file this test knows", file.display());
+            assert_eq!(
+                lines.len() as u64,
+                *flight_count,
+                "{} is not the file this test knows",
+                file.display()
+            );
             Some(Airport { region, file, lines })
         })
         .collect()
@@ -81,12 +86,16 @@ pub fn read_back(
             lane.len() as u64,
             "an offset is missing or out of order in {region}: {row:?}"
         );
-        let line_number = line_numbers_by_text.get(row.origin.as_str()).and_then(|lines| lines.get(row.value.as_str()));
+        let line_number =
+            line_numbers_by_text.get(row.origin.as_str()).and_then(|lines| lines.get(row.value.as_str()));
         let Some(&line_number) = line_number else {
             panic!("{region} returned an event that {} did not publish: {row:?}", row.origin)
         };
         if let Some(&previous_number) = lane.last() {
-            assert!(previous_number < line_number, "{region}: line {line_number} after line {previous_number} of the file: {row:?}");
+            assert!(
+                previous_number < line_number,
+                "{region}: line {line_number} after line {previous_number} of the file: {row:?}"
+            );
         }
         assert_eq!(row.key, Airport::tail_number(&row.value), "{row:?}");
         if let Some(key) = &row.key {

@@ -36,9 +36,12 @@ impl Transaction {
         // Response layout: throttle i32, error i16, producer.
         let response = request_until_ok(address, INIT_PRODUCER_ID, &[&id, &600_000_i32.to_be_bytes()], |_| 4);
         let producer_id_and_epoch: [u8; 10] = response[6..16].try_into().expect("ten bytes");
-        request_until_ok(address, ADD_PARTITIONS_TO_TXN, &[&id, &producer_id_and_epoch, &encode_partition_0(topic)], |response_len| {
-            response_len - 2
-        });
+        request_until_ok(
+            address,
+            ADD_PARTITIONS_TO_TXN,
+            &[&id, &producer_id_and_epoch, &encode_partition_0(topic)],
+            |response_len| response_len - 2,
+        );
         Self { address: address.to_owned(), producer_id_and_epoch }
     }
 
@@ -62,7 +65,8 @@ impl Transaction {
 
     /// Commits or aborts the transaction.
     pub fn end(self, commit: bool) {
-        let fields: [&[u8]; 3] = [&encode_string(TRANSACTIONAL_ID), &self.producer_id_and_epoch, &[u8::from(commit)]];
+        let fields: [&[u8]; 3] =
+            [&encode_string(TRANSACTIONAL_ID), &self.producer_id_and_epoch, &[u8::from(commit)]];
         request_until_ok(&self.address, END_TXN, &fields, |response_len| response_len - 2);
     }
 }
@@ -72,7 +76,8 @@ pub fn fetch_committed_view(address: &str, topic: &str) -> (i64, i32) {
     let (replica, max_bytes) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
     // Fetch fields: replica, no wait and no minimum, byte limit, `read_committed`, the partition, offset 0 and its
     // byte limit.
-    let fields: [&[u8]; 7] = [&replica, &[0; 8], &max_bytes, &[1], &encode_partition_0(topic), &[0; 8], &max_bytes];
+    let fields: [&[u8]; 7] =
+        [&replica, &[0; 8], &max_bytes, &[1], &encode_partition_0(topic), &[0; 8], &max_bytes];
     // Response layout: throttle i32, the partition, error i16, high watermark i64, last stable offset i64, aborted
     // transactions.
     let error_position = 4 + encode_partition_0(topic).len();
@@ -93,7 +98,8 @@ pub fn fetch_error(address: &str, topic: &str, fetch_offset: i64) -> i16 {
     // Fetch options: replica, no wait and no minimum, byte limit, `read_committed`, and no session.
     let fetch_options = [&unset[..], &[0; 8], &max_bytes, &[1], &[0; 4], &unset].concat();
     // Partition fields: leader epoch, fetch offset, last fetched epoch, log start offset and byte limit.
-    let partition = [&unset[..], &fetch_offset.to_be_bytes(), &unset, &(-1_i64).to_be_bytes(), &max_bytes].concat();
+    let partition =
+        [&unset[..], &fetch_offset.to_be_bytes(), &unset, &(-1_i64).to_be_bytes(), &max_bytes].concat();
     // The last five bytes: no partition tags, no topic tags, no forgotten topics, no rack, and no request tags.
     let request = [&header[..], &fetch_options, &topic_prefix, &partition, &[0, 0, 1, 1, 0]].concat();
     let response = exchange(address, &request).expect("an answer");
@@ -121,9 +127,14 @@ fn request_until_ok(
     error_position: impl Fn(usize) -> usize,
 ) -> Vec<u8> {
     // Request header: API key, version, correlation ID 0 and client ID.
-    let request =
-        [&api_key.to_be_bytes()[..], &version.to_be_bytes(), &[0; 4], &encode_string("chaos"), &fields.concat()]
-            .concat();
+    let request = [
+        &api_key.to_be_bytes()[..],
+        &version.to_be_bytes(),
+        &[0; 4],
+        &encode_string("chaos"),
+        &fields.concat(),
+    ]
+    .concat();
     wait_until(&format!("request {api_key} of Kafka is done"), TIMEOUT, || {
         let response = exchange(address, &request).map_err(|error| error.to_string())?;
         let error_offset = error_position(response.len());

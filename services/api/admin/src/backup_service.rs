@@ -27,13 +27,19 @@ impl BackupApi {
         GroupApi(self.0.groups().clone()).resolve(stream, group).await
     }
 
-    async fn export_group_state(&self, request: v1::GetGroupStateRequest) -> Result<v1::GetGroupStateResponse, ApiError> {
+    async fn export_group_state(
+        &self,
+        request: v1::GetGroupStateRequest,
+    ) -> Result<v1::GetGroupStateResponse, ApiError> {
         let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let region = self.0.groups().region_or_local(&request.region)?;
         Box::pin(export_group(self.0.groups(), &id, &region, request.page.unwrap_or_default())).await
     }
 
-    async fn restore_queue_state(&self, request: v1::RestoreQueueRequest) -> Result<v1::RestoreQueueResponse, ApiError> {
+    async fn restore_queue_state(
+        &self,
+        request: v1::RestoreQueueRequest,
+    ) -> Result<v1::RestoreQueueResponse, ApiError> {
         let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let range_lengths = request.done.iter().map(|range| range.next.saturating_sub(range.first));
         let (completed_events, job_count) = (range_lengths.fold(0, u64::saturating_add), request.jobs.len());

@@ -26,7 +26,7 @@ use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::parse_ranges;
 use meridian_reads::extents::extents_to_wire;
 use meridian_reads::lane_index::local_lane_index;
-use meridian_reads::lane_read::{LaneBatch, status_to_wire, read_with_permit};
+use meridian_reads::lane_read::{LaneBatch, read_with_permit, status_to_wire};
 use meridian_reads::lane_watch::{LaneWatch, NewEvents};
 use meridian_reads::node_report::node_report;
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
@@ -104,7 +104,11 @@ impl ReadServer {
     }
 
     fn peer_read_budget(&self, node: NodeId) -> Arc<ByteBudget> {
-        self.peer_read_budgets.lock().entry(node).or_insert_with(|| ByteBudget::new(PEER_READ_BUDGET_BYTES)).clone()
+        self.peer_read_budgets
+            .lock()
+            .entry(node)
+            .or_insert_with(|| ByteBudget::new(PEER_READ_BUDGET_BYTES))
+            .clone()
     }
 }
 
@@ -316,7 +320,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
         let (served_shards, not_here) = split_served(&admin, parse_shards(&request.shards)?);
-        let shards = rows_to_wire(admin.reads().read_local_rows(served_shards, query_from_wire(&request)).await?);
+        let shards =
+            rows_to_wire(admin.reads().read_local_rows(served_shards, query_from_wire(&request)).await?);
         Ok(Response::new(v1::ReadKeptResponse { shards, not_here }))
     }
 }
@@ -368,8 +373,9 @@ impl LaneWatchTask {
         let mut ticker = tokio::time::interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            let has_updates =
-                !(self.served_shards.is_empty() && self.unserved_shards.is_empty() && self.appended_lanes.is_empty());
+            let has_updates = !(self.served_shards.is_empty()
+                && self.unserved_shards.is_empty()
+                && self.appended_lanes.is_empty());
             tokio::select! {
                 () = &mut draining => return Err(self.admin.not_ready_error()),
                 () = responses.closed() => return Ok(()),

@@ -39,13 +39,18 @@ impl UnreachableAddresses {
         now: Instant,
     ) -> (Vec<UnreachedAddress>, Vec<UnreachedAddress>) {
         let mut results = self.0.lock();
-        let previously_unreachable = results.remove(&node).map(|result| result.unreachable).unwrap_or_default();
+        let previously_unreachable =
+            results.remove(&node).map(|result| result.unreachable).unwrap_or_default();
         let is_absent = |list: &[UnreachedAddress], address: &UnreachedAddress| {
             !list.iter().any(|other| (other.listener, &other.address) == (address.listener, &address.address))
         };
-        let newly_unreachable =
-            unreachable.iter().filter(|address| is_absent(&previously_unreachable, address)).cloned().collect();
-        let recovered = previously_unreachable.into_iter().filter(|address| is_absent(&unreachable, address)).collect();
+        let newly_unreachable = unreachable
+            .iter()
+            .filter(|address| is_absent(&previously_unreachable, address))
+            .cloned()
+            .collect();
+        let recovered =
+            previously_unreachable.into_iter().filter(|address| is_absent(&unreachable, address)).collect();
         if !unreachable.is_empty() {
             results.insert(node, ProbeResult { unreachable, probed_at: now });
         }
@@ -66,12 +71,19 @@ mod tests {
     #[test]
     fn reports_address_failure_and_recovery_once() {
         let (addresses, node, now) = (UnreachableAddresses::default(), NodeId(2), Instant::now());
-        let (old_address, new_address) = (failed_address(Listener::Client, "old"), failed_address(Listener::Client, "new"));
-        assert_eq!(addresses.record(node, vec![old_address.clone()], now), (vec![old_address.clone()], vec![]));
+        let (old_address, new_address) =
+            (failed_address(Listener::Client, "old"), failed_address(Listener::Client, "new"));
+        assert_eq!(
+            addresses.record(node, vec![old_address.clone()], now),
+            (vec![old_address.clone()], vec![])
+        );
         assert_eq!(addresses.record(node, vec![old_address.clone()], now), (vec![], vec![]));
         assert_eq!(addresses.for_node(node, now), std::slice::from_ref(&old_address));
         assert_eq!(addresses.for_node(NodeId(3), now), []);
-        assert_eq!(addresses.record(node, vec![new_address.clone()], now), (vec![new_address.clone()], vec![old_address]));
+        assert_eq!(
+            addresses.record(node, vec![new_address.clone()], now),
+            (vec![new_address.clone()], vec![old_address])
+        );
         assert_eq!(addresses.for_node(node, now + RESULT_TTL), [], "it runs no more, or is cut off");
         assert_eq!(addresses.record(node, vec![], now), (vec![], vec![new_address]));
         assert_eq!(addresses.for_node(node, now), []);

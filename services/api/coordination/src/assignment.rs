@@ -26,7 +26,8 @@ pub fn assign(current: &[Option<usize>], members: usize) -> Vec<Option<usize>> {
             Some(owner)
         })
         .collect();
-    let mut free_slots = (0..members).flat_map(|member| std::iter::repeat_n(member, remaining_capacity[member]));
+    let mut free_slots =
+        (0..members).flat_map(|member| std::iter::repeat_n(member, remaining_capacity[member]));
     assignment.iter_mut().filter(|target| target.is_none()).for_each(|target| *target = free_slots.next());
     assignment
 }

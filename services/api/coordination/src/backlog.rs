@@ -54,7 +54,9 @@ impl RowBacklog {
             return;
         }
         let max_bytes = self.max_frame_bytes;
-        if let Some(last_frame) = self.frames.back_mut().filter(|last_frame| last_frame.has_capacity(&change, max_bytes)) {
+        if let Some(last_frame) =
+            self.frames.back_mut().filter(|last_frame| last_frame.has_capacity(&change, max_bytes))
+        {
             change.into_iter().for_each(|row| last_frame.put(row));
             return;
         }

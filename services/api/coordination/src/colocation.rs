@@ -54,7 +54,8 @@ impl Colocation {
             self.forgotten_below = previous_counts[0];
         }
         let new_counts = previous_counts.iter().filter(|old_count| **old_count >= last_count.max(1));
-        self.pending_increases.extend(new_counts.map(|&old_count| PartitionIncrease { old_count, observed_at: now }));
+        self.pending_increases
+            .extend(new_counts.map(|&old_count| PartitionIncrease { old_count, observed_at: now }));
     }
 
     /// Returns the number of units (sets of partitions that must go to one member), or `None` if each partition is

@@ -61,7 +61,9 @@ impl CompactionPlan {
             return false;
         }
         match GroupId::parse_row_key(&row.key) {
-            Some((kind, id)) => self.live_groups.contains(&id) || (kind == KIND_GROUP && self.deleted_groups.contains(&id)),
+            Some((kind, id)) => {
+                self.live_groups.contains(&id) || (kind == KIND_GROUP && self.deleted_groups.contains(&id))
+            }
             None => true,
         }
     }
@@ -117,7 +119,10 @@ mod tests {
         rows.retain(|row| plan.retains(row));
         retained.sort();
         assert_eq!(rows, retained);
-        assert_eq!((plan.total_rows, plan.retained_rows), (retained.len() + obsolete_rows.len(), retained.len()));
+        assert_eq!(
+            (plan.total_rows, plan.retained_rows),
+            (retained.len() + obsolete_rows.len(), retained.len())
+        );
     }
 
     #[test]

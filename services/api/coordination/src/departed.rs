@@ -76,8 +76,14 @@ mod tests {
             assert!(departed.accept_heartbeat(&heartbeat(&index.to_string(), true), instant_at_ms(index)))
         });
         assert_eq!(departed.0.len(), MAX_DEPARTED_MEMBERS);
-        assert!(!departed.accept_heartbeat(&heartbeat(&MAX_DEPARTED_MEMBERS.to_string(), false), instant_at_ms(2 * MAX_DEPARTED_MEMBERS)));
-        departed.accept_heartbeat(&heartbeat("last", true), instant_at_ms(2 * MAX_DEPARTED_MEMBERS) + SESSION_TIMEOUT);
+        assert!(!departed.accept_heartbeat(
+            &heartbeat(&MAX_DEPARTED_MEMBERS.to_string(), false),
+            instant_at_ms(2 * MAX_DEPARTED_MEMBERS)
+        ));
+        departed.accept_heartbeat(
+            &heartbeat("last", true),
+            instant_at_ms(2 * MAX_DEPARTED_MEMBERS) + SESSION_TIMEOUT,
+        );
         assert_eq!(departed.0.len(), 1, "what is over takes no room");
     }
 }

@@ -91,7 +91,8 @@ mod tests {
         };
         let completed_ranges = [(lane, 0..5), (lane, 6..9), (lane, 9_000_000..9_000_004)];
         for _ in 0..2 {
-            let repeated = queue.restore(&completed_ranges, &[job(5, State::Leased), job(7, State::Dying)], now);
+            let repeated =
+                queue.restore(&completed_ranges, &[job(5, State::Leased), job(7, State::Dying)], now);
             assert_eq!(repeated, 4);
         }
         let rows = queue.take_rows(&id);

@@ -351,7 +351,8 @@ impl Group {
     /// replicated here.
     pub fn take_over(&mut self, previous_region: RegionId, partitions: u32, log_time: LogTime<'_>) {
         self.term = self.effective_term() + 1;
-        (self.previous_region, self.rival_regions) = (Some(previous_region), BTreeSet::from([previous_region]));
+        (self.previous_region, self.rival_regions) =
+            (Some(previous_region), BTreeSet::from([previous_region]));
         self.members.clear();
         self.ownership.resize_with(self.ownership.len().max(partitions as usize), Ownership::default);
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
@@ -421,7 +422,10 @@ impl Group {
                 lost_partitions.push(partition);
             }
         }
-        (lost_partitions, self.store_positions(commit, |partition| accepted_partitions.contains(&partition), now))
+        (
+            lost_partitions,
+            self.store_positions(commit, |partition| accepted_partitions.contains(&partition), now),
+        )
     }
 
     /// Stores the positions of the accepted partitions without checking ownership. Returns the partitions that changed.
@@ -473,11 +477,15 @@ impl Group {
 
     /// Returns a member's partitions in ascending order.
     pub fn assignment(&self, member: &str) -> Vec<AssignedPartition> {
-        let other_regions: BTreeSet<RegionId> = self.rival_regions.iter().copied().chain(self.previous_region).collect();
+        let other_regions: BTreeSet<RegionId> =
+            self.rival_regions.iter().copied().chain(self.previous_region).collect();
         // An assignment can name only one other region that may serve the group. With several, mark all events as
         // possibly redelivered.
-        let (min_bound, redelivered_region) =
-            if other_regions.len() > 1 { (Hlc(u64::MAX), None) } else { (Hlc::ZERO, other_regions.first().copied()) };
+        let (min_bound, redelivered_region) = if other_regions.len() > 1 {
+            (Hlc(u64::MAX), None)
+        } else {
+            (Hlc::ZERO, other_regions.first().copied())
+        };
         let ownership = (0..).map(Partition).zip(&self.ownership);
         let assigned = ownership.filter(|(_, ownership)| ownership.owner.as_deref() == Some(member));
         assigned
@@ -564,8 +572,9 @@ impl Group {
         }
         let unit_count =
             self.colocation.unit_count().map_or(usize::MAX, |units| units as usize).min(self.ownership.len());
-        let units: Vec<UnitState> =
-            (0..unit_count).map(|first_partition| UnitState::compute(&self.ownership, first_partition, unit_count, now)).collect();
+        let units: Vec<UnitState> = (0..unit_count)
+            .map(|first_partition| UnitState::compute(&self.ownership, first_partition, unit_count, now))
+            .collect();
         let can_move = |(ownership, unit): (&Ownership, &UnitState)| {
             ownership.owner.is_none() && *unit != UnitState::Draining
         };
@@ -583,8 +592,10 @@ impl Group {
             units.iter().map(|unit| unit.owner().and_then(index_of)).collect();
         let plan = assign(&current_owners, member_ids.len()).into_iter().zip(&units).cycle();
         for (ownership, (target, unit)) in self.ownership.iter_mut().zip(plan) {
-            let target_member =
-                target.filter(|_| *unit != UnitState::Draining).and_then(|index| member_ids.get(index)).cloned();
+            let target_member = target
+                .filter(|_| *unit != UnitState::Draining)
+                .and_then(|index| member_ids.get(index))
+                .cloned();
             let previous = (ownership.owner.clone(), ownership.revoked_at.is_some());
             if ownership.owner.is_none()
                 && target_member.is_some()
@@ -634,7 +645,9 @@ impl UnitState {
                 && !ownership.revoke_cancelled_at.is_some_and(is_recent)
         };
         let is_new = |ownership: &Ownership| ownership.epoch == 0 && ownership.owner.is_none();
-        if units == ownership.len() || partitions.all(|ownership| is_being_read(ownership) || is_new(ownership)) {
+        if units == ownership.len()
+            || partitions.all(|ownership| is_being_read(ownership) || is_new(ownership))
+        {
             Self::Owned(owner.clone())
         } else {
             Self::Draining

@@ -162,10 +162,24 @@ fn colocates_new_partitions_until_increase_completes() {
     fixture.send_heartbeat(Heartbeat { partitions_held, ..fixture.heartbeat("a") }).unwrap();
     let generation = fixture.group.generation;
     assert_eq!((fixture.heartbeat_and_release("b"), fixture.group.generation), (vec![], generation));
-    assert_eq!((fixture.heartbeat_and_release("a"), fixture.heartbeat_and_release("b"), fixture.heartbeat_and_release("c")), (vec![0, 2], vec![1, 3], vec![]));
+    assert_eq!(
+        (
+            fixture.heartbeat_and_release("a"),
+            fixture.heartbeat_and_release("b"),
+            fixture.heartbeat_and_release("c")
+        ),
+        (vec![0, 2], vec![1, 3], vec![])
+    );
 
     fixture.complete_increase();
-    assert_eq!((fixture.heartbeat_and_release("a"), fixture.heartbeat_and_release("b"), fixture.heartbeat_and_release("c")), (vec![0, 2], vec![1], vec![3]));
+    assert_eq!(
+        (
+            fixture.heartbeat_and_release("a"),
+            fixture.heartbeat_and_release("b"),
+            fixture.heartbeat_and_release("c")
+        ),
+        (vec![0, 2], vec![1], vec![3])
+    );
 
     fixture.fail_over(&[2]);
     assert_eq!(fixture.group.colocation.oldest_increase(), None);
@@ -194,7 +208,10 @@ fn group_from_previous_release_keeps_assignment() {
     let mut fixture = Fixture::new(3);
     let initial_assignment = fixture.rebalance_until_stable(["a", "b"]);
     fixture.fail_over(&[2]);
-    assert_eq!((fixture.group.colocation.oldest_increase(), fixture.rebalance_until_stable(["a", "b"])), (None, initial_assignment));
+    assert_eq!(
+        (fixture.group.colocation.oldest_increase(), fixture.rebalance_until_stable(["a", "b"])),
+        (None, initial_assignment)
+    );
 }
 
 #[test]
@@ -340,7 +357,11 @@ fn stale_heartbeat_releases_no_partitions() {
     fixture.send_heartbeat(Heartbeat { is_leaving: true, ..fixture.heartbeat("b") }).unwrap();
     assert_eq!(fixture.heartbeat_and_release("a"), [0, 1]);
     fixture.heartbeat_and_release("c");
-    assert_eq!(fixture.send_heartbeat(stale_heartbeat).unwrap(), [0, 1], "it was given one since, and may read it");
+    assert_eq!(
+        fixture.send_heartbeat(stale_heartbeat).unwrap(),
+        [0, 1],
+        "it was given one since, and may read it"
+    );
     assert_eq!(fixture.heartbeat_and_release("a").len(), 1);
     let generation = fixture.group.generation;
     assert!(fixture.group.is_assignment_current("a", generation));
@@ -372,7 +393,11 @@ fn rewinds_on_request_and_stores_latest_note() {
     assert_eq!(fixture.committed_positions(), [(0, 9, "nine")], "it came behind a later one");
     assert!(fixture.commit_with("a", (0, 1), 0, true, "again"));
     assert!(fixture.commit_with("a", (1, 1), 0, false, ""));
-    assert_eq!(fixture.committed_positions(), [(0, 0, "again"), (1, 0, "")], "that it is at the start was committed");
+    assert_eq!(
+        fixture.committed_positions(),
+        [(0, 0, "again"), (1, 0, "")],
+        "that it is at the start was committed"
+    );
     assert!(fixture.commit_as("a", (0, 1), 0));
     assert_eq!((fixture.committed_positions()[0], fixture.group.note_bytes), ((0, 0, ""), 0));
 }
@@ -478,7 +503,8 @@ fn rejoin_with_instance_id_fences_old_process() {
             ..fixture.heartbeat("old")
         }))
         .unwrap();
-    let (old_assignment, other_members_partitions) = (fixture.group.assignment("old"), fixture.partitions_of("other"));
+    let (old_assignment, other_members_partitions) =
+        (fixture.group.assignment("old"), fixture.partitions_of("other"));
     fixture.send_heartbeat(with_instance_id(fixture.heartbeat("new"))).unwrap();
     assert_eq!(
         fixture.partitions_of("new"),
@@ -486,7 +512,8 @@ fn rejoin_with_instance_id_fences_old_process() {
     );
     assert_eq!(fixture.partitions_of("other"), other_members_partitions, "nobody else loses anything");
     assert!(!fixture.commit_as("old", (old_assignment[0].partition.0, old_assignment[0].epoch), 5));
-    let fenced = fixture.send_heartbeat(with_instance_id(Heartbeat { generation: 1, ..fixture.heartbeat("old") }));
+    let fenced =
+        fixture.send_heartbeat(with_instance_id(Heartbeat { generation: 1, ..fixture.heartbeat("old") }));
     assert_eq!(fenced, Err(Fenced { replaced_by: "new".into() }));
 }
 

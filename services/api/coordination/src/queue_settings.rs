@@ -179,7 +179,8 @@ mod tests {
                 .contains("own stream")
         );
         let long_queue_name = "q".repeat(240);
-        let error = resolve(v1::QueueSettings::default(), &StreamName::new("orders").unwrap(), &long_queue_name);
+        let error =
+            resolve(v1::QueueSettings::default(), &StreamName::new("orders").unwrap(), &long_queue_name);
         assert!(error.unwrap_err().contains("specify a stream in dead_letters"));
     }
 

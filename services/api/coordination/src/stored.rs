@@ -180,7 +180,8 @@ impl Group {
         let mut group = Self::new(stored.term, is_global, Timestamp(stored.created_ms), start);
         group.deletion_protection = stored.deletion_protection;
         (group.generation, group.min_term) = (stored.generation, stored.min_term);
-        group.previous_region = u16::try_from(stored.taken_from).ok().filter(|region| *region > 0).map(RegionId);
+        group.previous_region =
+            u16::try_from(stored.taken_from).ok().filter(|region| *region > 0).map(RegionId);
         group.queue = stored.queue.as_ref().map(Settings::from_message);
         group.colocation = Colocation::starting_at(stored.oldest_partition_count);
         for member in &stored.members {
@@ -266,7 +267,8 @@ mod tests {
             .collect();
         let lane = cursor.lanes().next().unwrap().0;
         let notes = [(lane, "here".to_owned())].into();
-        let commit = Commit { owned_epochs: &owned_epochs, cursor: &cursor, notes: &notes, allow_rewind: false };
+        let commit =
+            Commit { owned_epochs: &owned_epochs, cursor: &cursor, notes: &notes, allow_rewind: false };
         group.commit("a", commit, 3, Timestamp(60));
         let stored = decode_group(&group.row(&id).value).unwrap();
         let positions: Vec<StateRow> =

@@ -128,12 +128,12 @@ impl Transactions {
             Some(Ask::Init(init)) => {
                 self.init_producer(key, request, init, now).map(|producer| response.producer = Some(producer))
             }
-            Some(Ask::Add(add)) => {
-                self.get_for_producer(&key, request).and_then(|stored| self.add_to_transaction(key, stored, add, now))
-            }
-            Some(Ask::Commit(commit)) => {
-                self.get_for_producer(&key, request).and_then(|stored| self.end_transaction(key, stored, *commit, now))
-            }
+            Some(Ask::Add(add)) => self
+                .get_for_producer(&key, request)
+                .and_then(|stored| self.add_to_transaction(key, stored, add, now)),
+            Some(Ask::Commit(commit)) => self
+                .get_for_producer(&key, request)
+                .and_then(|stored| self.end_transaction(key, stored, *commit, now)),
             Some(Ask::MovingGroup(group)) => {
                 response.moving = self.pending_commit_lanes(tenant, group);
                 Ok(())
@@ -356,7 +356,11 @@ impl Transactions {
     }
 
     fn pending_commit_lanes(&self, tenant: TenantId, group: &str) -> Vec<v1::Lane> {
-        let keys = self.open_transactions.keys().chain(self.ending_transactions.keys()).filter(|key| key.0 == tenant);
+        let keys = self
+            .open_transactions
+            .keys()
+            .chain(self.ending_transactions.keys())
+            .filter(|key| key.0 == tenant);
         let positions = keys.filter_map(|key| self.by_id.get(key)).flat_map(|stored| &stored.positions);
         let lanes =
             positions.filter(|positions| positions.group == group).flat_map(|positions| &positions.lanes);
@@ -503,7 +507,10 @@ fn begin(stored: &mut StoredTransaction, now: Now) {
 fn merge_positions(merged: &mut Vec<v1::TransactionPositions>, new_positions: &v1::TransactionPositions) {
     let stream =
         |entry: &v1::TransactionPositions| entry.lanes.first().and_then(|first| Some(first.lane?.stream_id));
-    match merged.iter_mut().find(|existing| existing.group == new_positions.group && stream(existing) == stream(new_positions)) {
+    match merged
+        .iter_mut()
+        .find(|existing| existing.group == new_positions.group && stream(existing) == stream(new_positions))
+    {
         Some(existing) => {
             existing.lanes.retain(|old| new_positions.lanes.iter().all(|position| position.lane != old.lane));
             existing.lanes.extend_from_slice(&new_positions.lanes);

@@ -131,7 +131,10 @@ fn next_coordinator_completes_decided_transaction() {
         (ended_transaction.state(), ended_transaction.number, &ended_transaction.lanes[..]),
         (State::Committing, 1, &[lane(0), lane(1)][..])
     );
-    assert_eq!(ended_transaction.positions[0].lanes.iter().map(|position| position.next).collect::<Vec<_>>(), [1, 7]);
+    assert_eq!(
+        ended_transaction.positions[0].lanes.iter().map(|position| position.next).collect::<Vec<_>>(),
+        [1, 7]
+    );
     assert_eq!(
         (coordinator.pending_commit_lanes(), coordinator.request(producer, Ask::Commit(true))),
         (vec![], OK),
@@ -144,7 +147,12 @@ fn next_coordinator_completes_decided_transaction() {
     );
     let ended_transaction = coordinator.complete_decided();
     assert_eq!(
-        (ended_transaction.state(), ended_transaction.number, ended_transaction.fences, ended_transaction.lanes),
+        (
+            ended_transaction.state(),
+            ended_transaction.number,
+            ended_transaction.fences,
+            ended_transaction.lanes
+        ),
         (State::Aborting, 2, false, vec![lane(3)])
     );
 }
@@ -161,9 +169,16 @@ fn new_producer_fences_old_one_and_aborts_its_transaction() {
     );
     assert_eq!(coordinator.request(old_producer, Ask::Commit(true)), Refusal::Fenced);
     let ended_transaction = coordinator.complete_decided();
-    assert_eq!((ended_transaction.state(), ended_transaction.fences, ended_transaction.producer.unwrap().epoch), (State::Aborting, true, 1));
+    assert_eq!(
+        (ended_transaction.state(), ended_transaction.fences, ended_transaction.producer.unwrap().epoch),
+        (State::Aborting, true, 1)
+    );
     let new_producer = coordinator.init(None).unwrap();
-    assert_eq!((new_producer.id, new_producer.epoch), (old_producer.id, 2), "the marker was the first batch of epoch 1");
+    assert_eq!(
+        (new_producer.id, new_producer.epoch),
+        (old_producer.id, 2),
+        "the marker was the first batch of epoch 1"
+    );
     assert_eq!(
         (coordinator.init(Some(old_producer)), coordinator.request(old_producer, add_lane(0))),
         (Err(Refusal::Fenced), Refusal::Fenced)
@@ -190,7 +205,11 @@ fn aborts_on_timeout_and_allows_reinit() {
     assert_eq!(coordinator.complete_decided().state(), State::Aborting, "its time counts from its beginning");
     assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::Fenced);
     let next_producer = coordinator.init(Some(producer)).unwrap();
-    assert_eq!((next_producer.epoch, coordinator.init(Some(producer))), (2, Ok(next_producer)), "who asks again gets the same");
+    assert_eq!(
+        (next_producer.epoch, coordinator.init(Some(producer))),
+        (2, Ok(next_producer)),
+        "who asks again gets the same"
+    );
     coordinator.advance(ID_EXPIRY_MS);
     coordinator.fail_over();
     assert!(coordinator.transactions.is_empty());
@@ -231,13 +250,19 @@ fn aborts_lingering_batch_on_second_report() {
     }
     coordinator.request(producer, lingering_report(1));
     let ended_transaction = coordinator.complete_decided();
-    assert_eq!((ended_transaction.state(), ended_transaction.fences, ended_transaction.lanes), (State::Aborting, true, vec![lane(0), lane(1)]));
+    assert_eq!(
+        (ended_transaction.state(), ended_transaction.fences, ended_transaction.lanes),
+        (State::Aborting, true, vec![lane(0), lane(1)])
+    );
     let unknown_producer = TransactionProducer { id: 99, epoch: 4 };
     [lingering_report(2), lingering_report(2)]
         .into_iter()
         .for_each(|operation| assert_eq!(coordinator.request(unknown_producer, operation), OK));
     let ended_transaction = coordinator.complete_decided();
-    assert_eq!((ended_transaction.producer, ended_transaction.number, ended_transaction.lanes), (Some(unknown_producer), 0, vec![lane(2)]));
+    assert_eq!(
+        (ended_transaction.producer, ended_transaction.number, ended_transaction.lanes),
+        (Some(unknown_producer), 0, vec![lane(2)])
+    );
     let fenced: Vec<_> =
         coordinator.transactions.take_fenced().iter().map(|report| (report.producer, report.cause)).collect();
     assert_eq!(fenced, [(producer, FenceCause::Lingering), (unknown_producer, FenceCause::Lingering)]);

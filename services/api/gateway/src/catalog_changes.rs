@@ -54,9 +54,14 @@ impl Gateway {
         let confirm_deadline =
             self.call_deadline().map_or(confirm_deadline, |deadline| deadline.min(confirm_deadline));
         // Do not wait for a node that this change adds (not serving yet) or removes (no longer replicating).
-        let nodes =
-            catalog.state().nodes().map(|node| node.id).filter(|id| nodes_before_change.contains(id)).collect();
-        let mut unconfirmed_nodes = catalog.wait_for_propagation(entry_count, nodes, confirm_deadline.into_std()).await;
+        let nodes = catalog
+            .state()
+            .nodes()
+            .map(|node| node.id)
+            .filter(|id| nodes_before_change.contains(id))
+            .collect();
+        let mut unconfirmed_nodes =
+            catalog.wait_for_propagation(entry_count, nodes, confirm_deadline.into_std()).await;
         unconfirmed_nodes.remove(&self.local_node().node);
         if adds_lanes && !unconfirmed_nodes.is_empty() {
             // Wait for catalog read leases to expire, because until then a node that was just cut off reports the new

@@ -77,7 +77,8 @@ impl v1::event_service_server::EventService for EventApi {
         let (body, permit) = publish_result.map_err(|error| self.reject(error))?;
         let mut response = Response::new(body);
         if permit.bytes() > MAX_UNBUDGETED_DECODE_BYTES {
-            let reset_if_unread = reset_unless_read(2 * self.gateway.config().slow_reader_timeout, stream_reset);
+            let reset_if_unread =
+                reset_unless_read(2 * self.gateway.config().slow_reader_timeout, stream_reset);
             response.extensions_mut().insert(ResponseMemory::new(permit, reset_if_unread));
         }
         Ok(response)
@@ -112,7 +113,9 @@ impl v1::event_service_server::EventService for EventApi {
         request: Request<Streaming<v1::SubscribeRequest>>,
     ) -> Result<Response<SubscribeResponseStream>, Status> {
         let stream_reset = reset_handle(&request);
-        self.subscription_response(open(self.gateway.clone(), RequestStream::new(request), stream_reset).await)
+        self.subscription_response(
+            open(self.gateway.clone(), RequestStream::new(request), stream_reset).await,
+        )
     }
 
     async fn read(
@@ -121,8 +124,13 @@ impl v1::event_service_server::EventService for EventApi {
     ) -> Result<Response<SubscribeResponseStream>, Status> {
         let stream_reset = reset_handle(&request);
         self.subscription_response(
-            open_with_auto_credit(self.gateway.clone(), request.into_inner(), DeliveryOrder::ByKey, stream_reset)
-                .await,
+            open_with_auto_credit(
+                self.gateway.clone(),
+                request.into_inner(),
+                DeliveryOrder::ByKey,
+                stream_reset,
+            )
+            .await,
         )
     }
 

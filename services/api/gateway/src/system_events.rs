@@ -30,7 +30,8 @@ pub async fn publish_system_events(
     }
     let batch = batch.build().map_err(batch_error)?;
     let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + timeout };
-    let mut queued = gateway.enqueue(gateway.check_internal_batch(stream, Partition(0), batch, ack_policy)?).await?;
+    let mut queued =
+        gateway.enqueue(gateway.check_internal_batch(stream, Partition(0), batch, ack_policy)?).await?;
     let ack = gateway.wait_for_ack(&mut queued).await?.map_err(|reject| publish_error(reject.into()))?;
     gateway.finish_acknowledged(&queued, Ok(ack)).await?;
     Ok(gateway.frame_position(&ack))

@@ -72,7 +72,8 @@ async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<()
 }
 
 async fn plan_compaction(manager: &GroupManager, shard: ShardId) -> Result<CompactionPlan, ApiError> {
-    let (state, mut compaction_plan, mut after) = (manager.catalog().state(), CompactionPlan::default(), None);
+    let (state, mut compaction_plan, mut after) =
+        (manager.catalog().state(), CompactionPlan::default(), None);
     loop {
         let rows = read_row_page(manager, shard, after).await?;
         rows.iter().for_each(|row| compaction_plan.add(row, |stream| state.is_deleted(stream)));

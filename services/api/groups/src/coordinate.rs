@@ -30,7 +30,7 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use super::errors::{
-    RETRY_AFTER, invalid, not_a_consumer_group, not_a_queue, group_not_found, not_leader, not_persisted,
+    RETRY_AFTER, group_not_found, invalid, not_a_consumer_group, not_a_queue, not_leader, not_persisted,
 };
 use super::lookup::wait_applied;
 use super::queue::handle::QueueHandle;
@@ -93,7 +93,8 @@ impl GroupManager {
         };
         let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader)?;
         let is_known_member = matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation > 0);
-        let is_leaving = matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.leaves);
+        let is_leaving =
+            matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.leaves);
         let is_read_only = matches!(request.ask, Some(Ask::Get(_) | Ask::QueuedEvent(_)));
         if coordinator.writer.is_backlogged() && !is_known_member && !is_read_only {
             return Err(not_persisted(CommitError::TimedOut));
@@ -104,9 +105,12 @@ impl GroupManager {
                 .map(Answer::Transaction);
         }
         if let Some(Ask::KafkaMembership(request)) = &request.ask {
-            return Box::pin(read_or_replace_membership(self, &coordinator, &id, request)).await.map(Answer::KafkaMembership);
+            return Box::pin(read_or_replace_membership(self, &coordinator, &id, request))
+                .await
+                .map(Answer::KafkaMembership);
         }
-        if matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation == 0 && !heartbeat_request.leaves) {
+        if matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation == 0 && !heartbeat_request.leaves)
+        {
             coordinator.memory.check_group_capacity()?;
         }
         let state = self.catalog().state();
@@ -123,7 +127,8 @@ impl GroupManager {
                 .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?,
         };
         let (cell, partition_count) = (coordinator.group_cell(&id), stream_name.settings.partitions);
-        let (stream_name, previous_partition_counts) = (stream_name.name.clone(), stream_name.past_partition_counts.clone());
+        let (stream_name, previous_partition_counts) =
+            (stream_name.name.clone(), stream_name.past_partition_counts.clone());
         let call = GroupCall {
             manager: self,
             coordinator,
@@ -145,7 +150,8 @@ impl GroupManager {
         Box::pin(call.inherit_settings(&operation)).await?;
         match &operation {
             Ask::Heartbeat(heartbeat_request) if !heartbeat_request.leaves => {
-                let may_create_global = heartbeat_request.generation == 0 && heartbeat_request.scope() == v1::GroupScope::Global;
+                let may_create_global =
+                    heartbeat_request.generation == 0 && heartbeat_request.scope() == v1::GroupScope::Global;
                 call.check_regions_before_start(may_create_global).await?;
             }
             Ask::Create(create) => {
@@ -303,7 +309,10 @@ impl GroupCall<'_> {
 
     /// Starts the task that lets a group spread newly added partitions over its members, if that task is needed.
     fn watch_colocation(&self, group: &mut Group) {
-        if group.members.len() > 1 && group.colocation.oldest_increase().is_some() && !group.colocation.is_watched {
+        if group.members.len() > 1
+            && group.colocation.oldest_increase().is_some()
+            && !group.colocation.is_watched
+        {
             group.colocation.is_watched = true;
             let manager = self.manager.as_node();
             tokio::spawn(colocation::run_colocation_watch(
@@ -333,7 +342,8 @@ impl GroupCall<'_> {
         let is_global = scope == v1::GroupScope::Global;
         let existed = state.group.is_some();
         let (term, now) = (state.term + 1, self.manager.clock().now());
-        let group = state.group.get_or_insert_with(|| Group::new(term, is_global, now, self.start_cursor.clone()));
+        let group =
+            state.group.get_or_insert_with(|| Group::new(term, is_global, now, self.start_cursor.clone()));
         self.apply_partition_increase(group);
         if scope != v1::GroupScope::Unspecified && group.is_global != is_global {
             let scope_name = |is_global| if is_global { "global" } else { "region" };
@@ -412,14 +422,16 @@ impl GroupCall<'_> {
         let (is_new, is_global) = match self.apply_heartbeat(heartbeat, scope)? {
             HeartbeatOutcome::Standby(region) => {
                 if known_generation > 0 && !is_leaving {
-                    let _ = tokio::time::timeout(wait.min(MAX_GLOBAL_POLL_WAIT), group_changed.changed()).await;
+                    let _ =
+                        tokio::time::timeout(wait.min(MAX_GLOBAL_POLL_WAIT), group_changed.changed()).await;
                 }
                 return Ok(self.standby_response(region, timeout));
             }
             HeartbeatOutcome::Active { is_new, is_global } => (is_new, is_global),
         };
         let must_respond = known_generation == 0 || is_leaving || is_new;
-        let deadline = tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_POLL_WAIT) } else { wait };
+        let deadline =
+            tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_POLL_WAIT) } else { wait };
         let mut catalog = self.manager.catalog().watch_applied();
         loop {
             // Mark the group and catalog watches as seen before reading the state, so that no later change is missed.
@@ -537,7 +549,11 @@ impl GroupCall<'_> {
         }
         let Some(group) = group else {
             let error = group_not_found(&self.id);
-            return Err(if may_query_remote || term == 0 { error } else { error.with(DELETED_TERM_KEY, term) });
+            return Err(if may_query_remote || term == 0 {
+                error
+            } else {
+                error.with(DELETED_TERM_KEY, term)
+            });
         };
         Ok(v1::CreateGroupResponse { group: Some(group), existed: true })
     }
@@ -546,9 +562,14 @@ impl GroupCall<'_> {
     /// region is unreachable.
     async fn with_replicated_state(&self, group: v1::Group) -> v1::Group {
         let Ok(Some(group_record)) = self.manager.find_group(&self.id).await else { return group };
-        let rows =
-            self.manager.scan_prefix(self.id.positions_prefix(), group_record.shard).await.unwrap_or_default();
-        let Some(stored) = Group::from_rows(&group_record.stored, &rows, Instant::now()) else { return group };
+        let rows = self
+            .manager
+            .scan_prefix(self.id.positions_prefix(), group_record.shard)
+            .await
+            .unwrap_or_default();
+        let Some(stored) = Group::from_rows(&group_record.stored, &rows, Instant::now()) else {
+            return group;
+        };
         let group = v1::Group {
             cursor: stored.cursor(|_| true).to_bytes().into(),
             created_ms: stored.created_at.0,
@@ -587,11 +608,14 @@ impl GroupCall<'_> {
         requested_settings: Option<v1::QueueSettings>,
     ) -> Result<v1::PutQueueResponse, ApiError> {
         let is_change = requested_settings.is_some();
-        let settings =
-            resolve(requested_settings.unwrap_or_default(), &self.stream_name, &self.id.name).map_err(invalid)?;
+        let settings = resolve(requested_settings.unwrap_or_default(), &self.stream_name, &self.id.name)
+            .map_err(invalid)?;
         let is_new = self.state()?.group.is_none();
-        let start =
-            if is_new { Box::pin(self.manager.queue_start(&self.start_cursor)).await? } else { self.start_cursor.clone() };
+        let start = if is_new {
+            Box::pin(self.manager.queue_start(&self.start_cursor)).await?
+        } else {
+            self.start_cursor.clone()
+        };
         let (existed, ticket) = {
             let mut guard = self.state()?;
             let state = &mut *guard;
@@ -632,8 +656,9 @@ impl GroupCall<'_> {
             return Some(v1::Group { scope, active_region, ..v1::Group::default() });
         }
         let group = state.group.as_ref()?;
-        let partition_count =
-            |id: &str| group.ownership.iter().filter(|ownership| ownership.owner.as_deref() == Some(id)).count();
+        let partition_count = |id: &str| {
+            group.ownership.iter().filter(|ownership| ownership.owner.as_deref() == Some(id)).count()
+        };
         let members = group.members.iter().map(|(id, member)| v1::GroupMember {
             member: id.to_string(),
             instance: member.instance.clone(),
@@ -801,11 +826,12 @@ impl GroupCall<'_> {
 fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Group {
     let members = queue::workers_as_members(queue, group.scope() == v1::GroupScope::Global);
     // The requesting node subtracts these settled events from the lag.
-    let settled_counts = queue.settled_after_cursor().into_iter().map(|(partition, events)| v1::GroupPartition {
-        partition: partition.0,
-        lag: Some(v1::GroupLag { events, ..v1::GroupLag::default() }),
-        ..v1::GroupPartition::default()
-    });
+    let settled_counts =
+        queue.settled_after_cursor().into_iter().map(|(partition, events)| v1::GroupPartition {
+            partition: partition.0,
+            lag: Some(v1::GroupLag { events, ..v1::GroupLag::default() }),
+            ..v1::GroupPartition::default()
+        });
     v1::Group {
         members,
         partitions: settled_counts.collect(),

@@ -71,7 +71,9 @@ pub(crate) fn parse_group_name(name: &str) -> Result<StreamName, ApiError> {
         // Relabel the error, or its message would refer to a stream and treat the part before a slash as a tenant.
         *kind = "group";
         let message = match group_ids::group_name_for(name) {
-            Ok(escaped_name) => format!("{error}; in Meridian, the Kafka group with this id is named {escaped_name}"),
+            Ok(escaped_name) => {
+                format!("{error}; in Meridian, the Kafka group with this id is named {escaped_name}")
+            }
             Err(_) => error.to_string(),
         };
         ApiError::new(Reason::BadName, message)

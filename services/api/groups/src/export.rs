@@ -4,7 +4,7 @@
 //! The queue keeps running meanwhile. Its parts are read in the order settled events, dead letters, jobs, so that a job
 //! that moves between two pages is restored as unfinished.
 
-use meridian_batch::{Limits, decode, clear_transactional_flag};
+use meridian_batch::{Limits, clear_transactional_flag, decode};
 use meridian_coordination::export;
 use meridian_coordination::queue::dead_letters::{DeadLetterStream, parse_dead_letter};
 use meridian_coordination::queue::jobs::EventPosition;
@@ -42,7 +42,11 @@ pub async fn export_group(
     let (mut state, term, part) = (v1::GroupState::default(), stored.term, page.part());
     let first_page_of = |part: Part| v1::GroupStatePage { part: part.into(), ..Default::default() };
     let next_page = if stored.queue.is_none() {
-        let query = RowQuery { key_prefix: id.positions_prefix(), after_key: None, max_rows_per_shard: PARTITIONS as usize };
+        let query = RowQuery {
+            key_prefix: id.positions_prefix(),
+            after_key: None,
+            max_rows_per_shard: PARTITIONS as usize,
+        };
         export::add_positions(&mut state, id, &stored, &read_replica_rows(manager, shard, query).await?);
         None
     } else if part == Part::DeadLetters {
@@ -57,7 +61,12 @@ pub async fn export_group(
         if part != Part::Jobs && after_key.is_none() {
             state.handled = export::skipped_at_start(&stored);
         }
-        let rows = read_replica_rows(manager, shard, RowQuery { key_prefix, after_key, max_rows_per_shard: QUEUE_ROWS_PER_PAGE }).await?;
+        let rows = read_replica_rows(
+            manager,
+            shard,
+            RowQuery { key_prefix, after_key, max_rows_per_shard: QUEUE_ROWS_PER_PAGE },
+        )
+        .await?;
         for row in &rows {
             match part {
                 Part::Jobs => state.jobs.extend(export::decode_jobs(term, row).unwrap_or_default()),
@@ -65,7 +74,9 @@ pub async fn export_group(
             }
         }
         match rows.get(QUEUE_ROWS_PER_PAGE - 1) {
-            Some(last_row) => Some(v1::GroupStatePage { after_row: last_row.key.clone(), ..first_page_of(part) }),
+            Some(last_row) => {
+                Some(v1::GroupStatePage { after_row: last_row.key.clone(), ..first_page_of(part) })
+            }
             None => (part != Part::Jobs).then(|| first_page_of(Part::DeadLetters)),
         }
     };
@@ -112,9 +123,12 @@ async fn read_dead_letter_records(
     shard: ShardId,
     stored: &v1::StoredGroup,
 ) -> Result<Vec<DeadLetterStream>, ApiError> {
-    let rows =
-        read_replica_rows(manager, shard, RowQuery { key_prefix: id.dead_letters_key(), after_key: None, max_rows_per_shard: 1 })
-            .await?;
+    let rows = read_replica_rows(
+        manager,
+        shard,
+        RowQuery { key_prefix: id.dead_letters_key(), after_key: None, max_rows_per_shard: 1 },
+    )
+    .await?;
     let settings = Settings::from_message(&stored.queue.clone().unwrap_or_default());
     let mut loader = QueueLoader::new((settings, stored.term, Cursor::start(id.stream)), id, manager.now());
     rows.iter().for_each(|row| loader.load_row(row));
@@ -150,7 +164,11 @@ async fn export_dead_letters(
     lanes.retain(|(lane, _)| Some(*lane) >= resume_lane);
     for (lane, dead_letter_record) in lanes {
         let redrive_offset = dead_letter_record.redrive_cursor.next(lane.origin, lane.partition);
-        let from = if Some(lane) == resume_lane { redrive_offset.max(Offset(page.letter_offset)) } else { redrive_offset };
+        let from = if Some(lane) == resume_lane {
+            redrive_offset.max(Offset(page.letter_offset))
+        } else {
+            redrive_offset
+        };
         let (batches, _) = read_in_region(manager.reads(), lane, from, DEAD_LETTER_PAGE_BYTES).await?;
         let Some(next) = batches.last().map(LaneBatch::next_offset).filter(|next| *next > from) else {
             continue;

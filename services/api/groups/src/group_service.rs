@@ -300,14 +300,17 @@ impl GroupApi {
             .min();
         let mut groups: BTreeMap<Vec<u8>, GroupRecord> = BTreeMap::new();
         for (shard, rows) in rows {
-            for row in
-                rows.into_iter().filter(|row| complete_up_to.as_ref().is_none_or(|last_key| row.key <= *last_key))
+            for row in rows
+                .into_iter()
+                .filter(|row| complete_up_to.as_ref().is_none_or(|last_key| row.key <= *last_key))
             {
                 let Some(stored) = decode_group(&row.value) else { continue };
                 let is_visible =
                     shard.origin.region == listed_region || stored.scope == i32::from(v1::GroupScope::Global);
                 let record = GroupRecord { shard, stored };
-                if is_visible && groups.get(&row.key[..]).is_none_or(|best_record| best_record.rank() < record.rank()) {
+                if is_visible
+                    && groups.get(&row.key[..]).is_none_or(|best_record| best_record.rank() < record.rank())
+                {
                     groups.insert(row.key.to_vec(), record);
                 }
             }
@@ -353,7 +356,10 @@ impl GroupApi {
             Ok::<u64, ApiError>(positions.iter().filter_map(committed_ms).max().unwrap_or_default())
         });
         let commit_times_ms: Vec<u64> = commit_times_ms.buffered(MAX_CONCURRENT_READS).try_collect().await?;
-        summaries.iter_mut().zip(commit_times_ms).for_each(|((_, group), time_ms)| group.committed_ms = time_ms);
+        summaries
+            .iter_mut()
+            .zip(commit_times_ms)
+            .for_each(|((_, group), time_ms)| group.committed_ms = time_ms);
         let next_page_token =
             resume_key.and_then(|key| GroupId::from_group_key(&key)).map(page_token).unwrap_or_default();
         Ok(v1::ListGroupsResponse {
@@ -381,14 +387,20 @@ impl GroupApi {
                 }
                 _ => 0,
             };
-        let old_cursor = match self.0.call_coordinator(&id, new_cursor.to_bytes(), Ask::Reset(request)).await? {
-            Answer::Before(old_cursor) => parse_cursor(&row, &old_cursor)?,
-            other => return Err(unexpected_response(&other)),
-        };
+        let old_cursor =
+            match self.0.call_coordinator(&id, new_cursor.to_bytes(), Ask::Reset(request)).await? {
+                Answer::Before(old_cursor) => parse_cursor(&row, &old_cursor)?,
+                other => return Err(unexpected_response(&other)),
+            };
         let extents = self.0.readable_extents(&row, &[&old_cursor, &new_cursor]).await?;
         let (again, skipped) = replayed_and_skipped(&extents, &old_cursor, &new_cursor);
         let (old_cursor, new_cursor) = (old_cursor.to_bytes().into(), new_cursor.to_bytes().into());
-        Ok(v1::ResetGroupResponse { before: old_cursor, after: new_cursor, again, skipped: skipped + redriven })
+        Ok(v1::ResetGroupResponse {
+            before: old_cursor,
+            after: new_cursor,
+            again,
+            skipped: skipped + redriven,
+        })
     }
 
     async fn delete(&self, request: v1::DeleteGroupRequest) -> Result<v1::DeleteGroupResponse, ApiError> {

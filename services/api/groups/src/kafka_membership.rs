@@ -20,15 +20,18 @@ pub(crate) async fn read_or_replace_membership(
     request: &v1::KafkaMembershipRequest,
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
     let (writer, key) = (&coordinator.writer, stored::membership_key(id.tenant, &id.name));
-    let Some(replacement) = &request.replacement else { return read_membership(manager, coordinator, key).await };
+    let Some(replacement) = &request.replacement else {
+        return read_membership(manager, coordinator, key).await;
+    };
     let ticket = {
         let _lock = coordinator.kafka_write_lock.lock().await;
         let current_version = read_membership(manager, coordinator, key.clone()).await?.version;
-        let row = stored::compare_and_swap(key, current_version, request.expected_version, replacement).ok_or_else(|| {
-            let message =
-                format!("another node has changed the members of group {}: load them again", id.name);
-            ApiError::new(Reason::VersionConflict, message)
-        })?;
+        let row = stored::compare_and_swap(key, current_version, request.expected_version, replacement)
+            .ok_or_else(|| {
+                let message =
+                    format!("another node has changed the members of group {}: load them again", id.name);
+                ApiError::new(Reason::VersionConflict, message)
+            })?;
         writer.enqueue(vec![row])
     };
     writer.until_committed(ticket).await.map_err(not_persisted)?;

@@ -58,7 +58,11 @@ pub(super) fn highest_term(
 /// Waits until the shard leader's index contains everything that an earlier coordinator, on any node, has acknowledged.
 pub(super) async fn wait_applied(leader: &ShardHandle) -> Result<(), ApiError> {
     let committed_seq = leader.read_committed_mark().await.map_err(|_| not_leader())?;
-    leader.watch_progress().wait_for(|progress| progress.applied >= committed_seq).await.map_err(|_| not_leader())?;
+    leader
+        .watch_progress()
+        .wait_for(|progress| progress.applied >= committed_seq)
+        .await
+        .map_err(|_| not_leader())?;
     Ok(())
 }
 
@@ -94,7 +98,9 @@ impl GroupManager {
         let (other_logs, unreachable_shard) = self.find_in_other_logs(id).await?;
         let record = parse_records(local_rows).chain(other_logs).max_by_key(GroupRecord::rank);
         match unreachable_shard {
-            Some(unreachable_shard) if record.is_none() => Err(self.reads().shard_unreachable_error(unreachable_shard)),
+            Some(unreachable_shard) if record.is_none() => {
+                Err(self.reads().shard_unreachable_error(unreachable_shard))
+            }
             _ => Ok(record),
         }
     }
@@ -140,8 +146,9 @@ impl GroupManager {
         let rows = self.reads().read_rows(other_logs.clone(), &group_row_query(id)).await?;
         let responding_shards: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
         // A shard without replicas belongs to a newly added region, so it does not count as unreachable.
-        let is_unreachable =
-            |shard: &ShardId| !responding_shards.contains(shard) && !self.region().readable_replicas(*shard).members.is_empty();
+        let is_unreachable = |shard: &ShardId| {
+            !responding_shards.contains(shard) && !self.region().readable_replicas(*shard).members.is_empty()
+        };
         // Groups with the same name in two regions are distinct unless their scope is global.
         let is_same_group = |record: &GroupRecord| {
             record.shard.origin.region == local || record.stored.scope == i32::from(v1::GroupScope::Global)
@@ -184,7 +191,11 @@ impl GroupManager {
         id: &GroupId,
         shard: ShardId,
     ) -> Result<Vec<StateRow>, ApiError> {
-        let query = RowQuery { key_prefix: id.positions_prefix(), after_key: None, max_rows_per_shard: PARTITIONS as usize };
+        let query = RowQuery {
+            key_prefix: id.positions_prefix(),
+            after_key: None,
+            max_rows_per_shard: PARTITIONS as usize,
+        };
         Ok(self.reads().read_rows([shard], &query).await?.into_iter().flat_map(|(_, rows)| rows).collect())
     }
 

@@ -89,7 +89,11 @@ async fn groups_in_shard(
     stream: &StreamRow,
     shard: ShardId,
 ) -> Result<Vec<(GroupId, GroupRecord)>, ApiError> {
-    let mut query = RowQuery { key_prefix: tenant_groups_prefix(stream.tenant), after_key: None, max_rows_per_shard: GROUP_ROWS_PER_PAGE };
+    let mut query = RowQuery {
+        key_prefix: tenant_groups_prefix(stream.tenant),
+        after_key: None,
+        max_rows_per_shard: GROUP_ROWS_PER_PAGE,
+    };
     let (mut groups, deadline) = (Vec::new(), Instant::now() + GATHER_TIMEOUT);
     loop {
         let Some((_, rows)) = manager.reads().confirmed_rows([shard].into(), &query).await?.pop() else {
@@ -116,7 +120,8 @@ async fn groups_in_shard(
 /// not show that yet.
 async fn confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
     let replies = manager.query_group_statuses(id, false).await;
-    let Some((_, Ok(reply))) = replies.into_iter().find(|(replying_region, _)| *replying_region == region) else {
+    let Some((_, Ok(reply))) = replies.into_iter().find(|(replying_region, _)| *replying_region == region)
+    else {
         return false;
     };
     reply.is_none_or(|reply| reply.is_active && !reply.group.deletion_protection)

@@ -198,7 +198,9 @@ impl QueueApi {
     async fn handle_settle(&self, request: v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
         if request.settlements.len() > MAX_EVENTS_PER_REQUEST {
             let count = request.settlements.len();
-            return Err(invalid(format!("the request settles {count} events; the limit is {MAX_EVENTS_PER_REQUEST}")));
+            return Err(invalid(format!(
+                "the request settles {count} events; the limit is {MAX_EVENTS_PER_REQUEST}"
+            )));
         }
         let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
         Box::pin(self.check_region(&id, &request.region, false)).await?;

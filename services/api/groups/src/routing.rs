@@ -183,11 +183,13 @@ impl GroupManager {
         let name = self.catalog().state().region(region).ok_or(RegionUnreachable)?.name.to_string();
         let operation = Ask::Get(v1::GetGroupRequest::default());
         let request = v1::AskGroupRequest { works_in: active_region_id, ..group_request(id, operation) };
-        let direct_query = self.query_nodes(self.reads().nodes_in(|other_region| other_region == region), request.clone());
+        let direct_query =
+            self.query_nodes(self.reads().nodes_in(|other_region| other_region == region), request.clone());
         let relayed_query = async move {
             tokio::time::sleep(RELAY_DELAY).await;
             let local_region = self.host().local_origin().region;
-            let relay_nodes = self.reads().nodes_in(|other_region| other_region != region && other_region != local_region);
+            let relay_nodes =
+                self.reads().nodes_in(|other_region| other_region != region && other_region != local_region);
             self.query_nodes(relay_nodes, v1::AskGroupRequest { in_region: region.0.into(), ..request }).await
         };
         let response = first_some([direct_query.boxed(), relayed_query.boxed()].into_iter().collect());
@@ -206,7 +208,8 @@ impl GroupManager {
             }
             Answer::Error(error) => {
                 let error = ApiError::from_message(&error);
-                let deleted_term = error.metadata.get(DELETED_TERM_KEY).and_then(|term| term.parse::<u64>().ok());
+                let deleted_term =
+                    error.metadata.get(DELETED_TERM_KEY).and_then(|term| term.parse::<u64>().ok());
                 let status =
                     RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term };
                 Ok(deleted_term.is_some().then_some(status))

@@ -77,7 +77,8 @@ impl TransactionLog {
         if window.started_at.is_none_or(|since| since.elapsed() >= LOG_DEDUP_WINDOW) {
             *window = LogWindow { started_at: Some(Instant::now()), logged_entries: BTreeSet::new() };
         }
-        window.logged_entries.len() < MAX_LINES_PER_WINDOW && window.logged_entries.insert((id.to_owned(), reason.to_owned()))
+        window.logged_entries.len() < MAX_LINES_PER_WINDOW
+            && window.logged_entries.insert((id.to_owned(), reason.to_owned()))
     }
 }
 

@@ -89,7 +89,7 @@ macro_rules! handlers {
                 ApiKey::ShareAcknowledge => {
                     let decoded = request.decode()?;
                     let (response, lease_ms) = Box::pin(groups::share_acknowledge(session, decoded)).await;
-                    let answer = with_lease(version, request.encode_response(&response)?, lease_ms);
+                    let answer = insert_lease_duration(version, request.encode_response(&response)?, lease_ms);
                     answer.map(Some).map_err(|error| request.encode_error(error))
                 }
                 $(ApiKey::$key => {

@@ -149,7 +149,12 @@ impl FakeBackend {
     }
 
     /// Makes every read of a lane report this transaction.
-    pub fn report_transaction(&self, lane: Lane, state: v1::stalled_transaction::State, first_offset: Offset) {
+    pub fn report_transaction(
+        &self,
+        lane: Lane,
+        state: v1::stalled_transaction::State,
+        first_offset: Offset,
+    ) {
         self.0.cluster.lock().lanes.get_mut(&lane).unwrap().transactions = vec![(state, first_offset)];
     }
 
@@ -323,7 +328,10 @@ impl Caller for FakeCaller {
         true
     }
 
-    async fn send_transaction_request(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
+    async fn send_transaction_request(
+        &self,
+        request: v1::TransactionRequest,
+    ) -> Result<v1::TransactionResponse, ApiError> {
         let has_handler = self.0.cluster.lock().handlers.contains_key(TRANSACT_PATH);
         if has_handler {
             self.handle(TRANSACT_PATH, &request)
@@ -344,7 +352,8 @@ impl Caller for FakeCaller {
                 let records =
                     log.batches.iter().flat_map(|(_, batch)| decode(batch.clone(), &Limits::DEFAULT));
                 let mut retained = records.flatten().filter(|record| record.offset >= log.start);
-                let record_at_time = since.and_then(|since| retained.find(|record| record.event.timestamp >= since));
+                let record_at_time =
+                    since.and_then(|since| retained.find(|record| record.event.timestamp >= since));
                 Extent {
                     lane: *lane,
                     start: log.start,
@@ -363,7 +372,9 @@ impl Caller for FakeCaller {
         let cluster = self.0.cluster.lock();
         let log = &cluster.lanes[&lane];
         let times = || {
-            log.batches.iter().map(|(first_offset, batch)| (*first_offset, BatchView::new(batch).unwrap().max_timestamp()))
+            log.batches
+                .iter()
+                .map(|(first_offset, batch)| (*first_offset, BatchView::new(batch).unwrap().max_timestamp()))
         };
         let max_timestamp = times().map(|(_, time)| time).max().unwrap_or_default();
         let target = time.map_or(max_timestamp, |time| time.0.cast_signed());

@@ -132,7 +132,9 @@ impl FetchSessions {
         }
         let fetches = active_session.ordered_fetches();
         let kind = FetchKind::Incremental { id: active_session.id, epoch: active_session.epoch };
-        self.0.take_if(|active_session| active_session.partitions.is_empty() || !can_cache(active_session.partitions.keys()));
+        self.0.take_if(|active_session| {
+            active_session.partitions.is_empty() || !can_cache(active_session.partitions.keys())
+        });
         // A response without a session id tells the client that its session is closed.
         let kind = if self.0.is_some() { kind } else { FetchKind::Sessionless };
         Ok(PendingFetch { kind, uses_topic_ids, fetches })
@@ -166,7 +168,10 @@ impl FetchSessions {
                 Some(self.0.insert(active_session))
             }
             FetchKind::Incremental { id, epoch } => {
-                let active_session = self.0.as_mut().filter(|active_session| active_session.id == id && active_session.epoch == epoch);
+                let active_session = self
+                    .0
+                    .as_mut()
+                    .filter(|active_session| active_session.id == id && active_session.epoch == epoch);
                 Some(active_session.ok_or(ResponseError::InvalidFetchSessionEpoch)?)
             }
         };
@@ -182,7 +187,8 @@ impl FetchSessions {
             }
         }
         let id = active_session.id;
-        let is_cached = self.0.take_if(|active_session| !can_cache(active_session.partitions.keys())).is_none();
+        let is_cached =
+            self.0.take_if(|active_session| !can_cache(active_session.partitions.keys())).is_none();
         Ok((if is_cached { id } else { 0 }, included_partitions))
     }
 }
@@ -211,7 +217,10 @@ impl FetchSession {
     fn ordered_fetches(&self) -> Vec<(PartitionKey, FetchParams)> {
         let mut cached_partition: Vec<_> = self.partitions.iter().collect();
         cached_partition.sort_unstable_by_key(|(_, cached_partition)| cached_partition.serve_order);
-        cached_partition.into_iter().map(|(key, cached_partition)| (key.clone(), cached_partition.params)).collect()
+        cached_partition
+            .into_iter()
+            .map(|(key, cached_partition)| (key.clone(), cached_partition.params))
+            .collect()
     }
 
     /// Records a partition's response. Returns whether it must be sent because it has data, an error or changed
@@ -269,7 +278,11 @@ mod tests {
         let pending = sessions.start(session_request(0, INITIAL_EPOCH, partitions)).unwrap();
         let responses = vec![partition_data(5, ""); partitions.len()];
         let (id, included_partitions) = sessions.finish(pending, responses, 7).unwrap();
-        assert_eq!((id, included_partitions.len()), (7, partitions.len()), "a full request is answered in full");
+        assert_eq!(
+            (id, included_partitions.len()),
+            (7, partitions.len()),
+            "a full request is answered in full"
+        );
         sessions
     }
 
@@ -292,7 +305,8 @@ mod tests {
         assert_eq!(partitions(&included_partitions), [3], "a new partition is reported once");
 
         let forgotten_partitions = vec![partition_key("orders", 0), partition_key("orders", 1)];
-        let pending = sessions.start(SessionRequest { forgotten_partitions, ..session_request(7, 3, &[]) }).unwrap();
+        let pending =
+            sessions.start(SessionRequest { forgotten_partitions, ..session_request(7, 3, &[]) }).unwrap();
         assert_eq!(partitions(&pending.fetches), [2, 3]);
     }
 
@@ -305,7 +319,10 @@ mod tests {
         };
         let failure = || partition_data(-1, "").with_error_code(6);
         assert_eq!([included_partitions(1, failure()), included_partitions(2, failure())], [1, 1]);
-        assert_eq!([included_partitions(3, partition_data(5, "")), included_partitions(4, partition_data(5, ""))], [1, 0]);
+        assert_eq!(
+            [included_partitions(3, partition_data(5, "")), included_partitions(4, partition_data(5, ""))],
+            [1, 0]
+        );
     }
 
     #[test]
@@ -329,7 +346,11 @@ mod tests {
         let mut sessions = open_session(&[(0, 5)]);
         let pending = sessions.start(session_request(7, FINAL_EPOCH, &[(0, 5)])).unwrap();
         let (id, included_partitions) = sessions.finish(pending, vec![partition_data(5, "")], 9).unwrap();
-        assert_eq!((id, partitions(&included_partitions)), (0, vec![0]), "all requested partitions are included");
+        assert_eq!(
+            (id, partitions(&included_partitions)),
+            (0, vec![0]),
+            "all requested partitions are included"
+        );
         assert!(sessions.0.is_none());
 
         let mut sessions = open_session(&[(0, 5)]);
@@ -345,9 +366,12 @@ mod tests {
 
     #[test]
     fn does_not_cache_oversized_session() {
-        let too_many_partitions: Vec<_> = (0..=MAX_SESSION_PARTITIONS as i32).map(|partition| (partition, 0)).collect();
+        let too_many_partitions: Vec<_> =
+            (0..=MAX_SESSION_PARTITIONS as i32).map(|partition| (partition, 0)).collect();
         let long_name_key = partition_key(&"x".repeat(NAME_BYTES + 1), 0);
-        for fetches in [session_request(0, 0, &too_many_partitions).fetches, vec![(long_name_key, fetch_params(0))]] {
+        for fetches in
+            [session_request(0, 0, &too_many_partitions).fetches, vec![(long_name_key, fetch_params(0))]]
+        {
             let mut sessions = FetchSessions::default();
             let pending = sessions
                 .start(SessionRequest { fetches: fetches.clone(), ..SessionRequest::default() })

@@ -76,13 +76,19 @@ impl GapNotices {
 
     /// Returns the resume offset if a gap was just reported to the client. A notice is used once.
     pub fn take_resume_offset(&self, lane: Lane) -> Option<Offset> {
-        let (resume_offset, recorded_at) = self.node_notices.gaps.lock().remove(&(self.client_key(), lane))?;
+        let (resume_offset, recorded_at) =
+            self.node_notices.gaps.lock().remove(&(self.client_key(), lane))?;
         (recorded_at.elapsed() < NOTICE_TTL).then_some(resume_offset)
     }
 
     /// Records stalled or skipped transactions for a client that fetches at `fetch_offset`. Returns whether any is new
     /// to the client and must be reported.
-    pub fn record_transactions(&self, lane: Lane, fetch_offset: Offset, transactions: &[(State, Offset)]) -> bool {
+    pub fn record_transactions(
+        &self,
+        lane: Lane,
+        fetch_offset: Offset,
+        transactions: &[(State, Offset)],
+    ) -> bool {
         let (mut notices, now) = (self.node_notices.transactions.lock(), Instant::now());
         if notices.pruned_at.is_none_or(|recorded_at| now - recorded_at >= PRUNE_INTERVAL) {
             notices.sent_at.retain(|_, recorded_at| now - *recorded_at < TRANSACTION_NOTICE_INTERVAL);

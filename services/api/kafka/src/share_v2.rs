@@ -50,7 +50,11 @@ pub(crate) fn downgrade_request(key: ApiKey, version: i16, body: Bytes) -> Resul
 ///
 /// # Errors
 /// If `framed` is not such a response.
-pub(crate) fn insert_lease_duration(version: i16, framed: BytesMut, lease_ms: i32) -> Result<BytesMut, CodecError> {
+pub(crate) fn insert_lease_duration(
+    version: i16,
+    framed: BytesMut,
+    lease_ms: i32,
+) -> Result<BytesMut, CodecError> {
     if version < V2 {
         return Ok(framed);
     }

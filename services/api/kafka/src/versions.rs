@@ -98,7 +98,11 @@ mod tests {
     fn finds_only_advertised_versions() {
         assert_eq!(find_supported_api(ApiKey::Fetch as i16, 4), Some(ApiKey::Fetch));
         assert_eq!(
-            [find_supported_api(ApiKey::Fetch as i16, 3), find_supported_api(ApiKey::WriteTxnMarkers as i16, 0), find_supported_api(-1, 0)],
+            [
+                find_supported_api(ApiKey::Fetch as i16, 3),
+                find_supported_api(ApiKey::WriteTxnMarkers as i16, 0),
+                find_supported_api(-1, 0)
+            ],
             [None; 3]
         );
     }

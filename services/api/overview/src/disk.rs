@@ -35,7 +35,10 @@ impl DiskSamples {
         if self.latest_sample.replace((disk, event_bytes)).is_some() {
             self.free_history.push_back((now, disk.free_bytes));
         }
-        while self.free_history.front().is_some_and(|(sampled_at, _)| now.0.saturating_sub(sampled_at.0) > FORECAST_WINDOW_MS)
+        while self
+            .free_history
+            .front()
+            .is_some_and(|(sampled_at, _)| now.0.saturating_sub(sampled_at.0) > FORECAST_WINDOW_MS)
         {
             self.free_history.pop_front();
         }
@@ -59,7 +62,8 @@ impl DiskSamples {
 fn ms_until_full(mut samples: impl DoubleEndedIterator<Item = (Timestamp, u64)>) -> Option<u64> {
     let (now, free) = samples.next_back()?;
     let (sampled_at, free_before) = samples.next()?;
-    let elapsed_ms = now.0.checked_sub(sampled_at.0).filter(|elapsed_ms| *elapsed_ms >= MIN_FORECAST_SPAN_MS)?;
+    let elapsed_ms =
+        now.0.checked_sub(sampled_at.0).filter(|elapsed_ms| *elapsed_ms >= MIN_FORECAST_SPAN_MS)?;
     let consumed_bytes = free_before.checked_sub(free).filter(|consumed_bytes| *consumed_bytes > 0)?;
     u64::try_from(u128::from(free) * u128::from(elapsed_ms) / u128::from(consumed_bytes)).ok()
 }

@@ -98,7 +98,8 @@ impl RegionHistory {
             region.history = self.region.samples_after(at_ms);
         }
         for link in &mut status.inbound {
-            link.history = self.links.get(&link.origin).map(|series| series.samples_after(at_ms)).unwrap_or_default();
+            link.history =
+                self.links.get(&link.origin).map(|series| series.samples_after(at_ms)).unwrap_or_default();
         }
     }
 

@@ -17,7 +17,11 @@ impl IngestSamples {
     pub fn record(&mut self, now: Timestamp, totals: BTreeMap<ShardId, ShardTotals>) {
         self.0.push_back((now, totals));
         // Keep only one sample that is older than `RATE_WINDOW_MS`, as the start of the measurement.
-        while self.0.get(1).is_some_and(|(sampled_at, _)| now.0.saturating_sub(sampled_at.0) >= RATE_WINDOW_MS) {
+        while self
+            .0
+            .get(1)
+            .is_some_and(|(sampled_at, _)| now.0.saturating_sub(sampled_at.0) >= RATE_WINDOW_MS)
+        {
             self.0.pop_front();
         }
     }
@@ -106,7 +110,10 @@ mod tests {
         let us_rate = |nodes: &[(Node, Option<NodeWord>)]| Some(sum_ingest_rates(nodes)?["us"].events);
         let (live_node, dead_node) = (node(Some(true)), node(Some(false)));
         assert_eq!(
-            us_rate(&[(live_node.clone(), status_with_rate(3.0)), (live_node.clone(), status_with_rate(4.0))]),
+            us_rate(&[
+                (live_node.clone(), status_with_rate(3.0)),
+                (live_node.clone(), status_with_rate(4.0))
+            ]),
             Some(7.0)
         );
         assert_eq!(

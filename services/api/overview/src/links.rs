@@ -109,11 +109,15 @@ pub(crate) fn ms_until_caught_up(
     events: u64,
 ) -> Option<u64> {
     let recent_samples = samples.into_iter().filter(|(sampled_at_ms, _)| {
-        now_ms.checked_sub(*sampled_at_ms).is_some_and(|sample_age| (MIN_FORECAST_SPAN_MS..=FORECAST_WINDOW_MS).contains(&sample_age))
+        now_ms
+            .checked_sub(*sampled_at_ms)
+            .is_some_and(|sample_age| (MIN_FORECAST_SPAN_MS..=FORECAST_WINDOW_MS).contains(&sample_age))
     });
     // Measure from the peak, because earlier growth says nothing about the drain rate.
-    let (sampled_at_ms, peak_events) = recent_samples.max_by_key(|(sampled_at_ms, events)| (*events, *sampled_at_ms))?;
-    let drained_events = peak_events.checked_sub(events).filter(|drained_events| *drained_events > 0 && events > 0)?;
+    let (sampled_at_ms, peak_events) =
+        recent_samples.max_by_key(|(sampled_at_ms, events)| (*events, *sampled_at_ms))?;
+    let drained_events =
+        peak_events.checked_sub(events).filter(|drained_events| *drained_events > 0 && events > 0)?;
     let remaining_ms = u128::from(events) * u128::from(now_ms - sampled_at_ms) / u128::from(drained_events);
     u64::try_from(remaining_ms).ok()
 }

@@ -102,7 +102,12 @@ mod tests {
     fn parts(events: u64) -> RegionStatusParts {
         let region = Region { name: "us".into(), ..Region::default() };
         let ingest_rates = Some(BTreeMap::from([("us".to_owned(), Rate { events: 3.0, bytes: 30.0 })]));
-        RegionStatusParts { region, inbound: vec![link(events)], ingest_rates, ..RegionStatusParts::default() }
+        RegionStatusParts {
+            region,
+            inbound: vec![link(events)],
+            ingest_rates,
+            ..RegionStatusParts::default()
+        }
     }
 
     #[test]

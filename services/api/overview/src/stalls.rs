@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use meridian_metadata::placement::{ChangeReplicaSet, SkippedTransaction};
+use meridian_metadata::placement::{PlacementChange, SkippedTransaction};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset, RegionId, Timestamp};
 use meridian_wire::v1;
@@ -39,7 +39,8 @@ impl StallTracker {
         // Restart a lane's stall timer when its end moves, because its origin is then alive and relaying through a
         // third region.
         let since = |(lane, end): (Lane, Offset)| {
-            let unchanged = self.blocked_lanes.get(&lane).copied().filter(|(previous_end, _)| *previous_end == end);
+            let unchanged =
+                self.blocked_lanes.get(&lane).copied().filter(|(previous_end, _)| *previous_end == end);
             (lane, unchanged.unwrap_or((end, now)))
         };
         self.blocked_lanes = blocked.into_iter().map(since).collect();
@@ -73,15 +74,15 @@ pub fn review_skip(
     outcome: Option<TransactionStatus>,
     has_writer: bool,
     now: Timestamp,
-) -> Option<ChangeReplicaSet> {
+) -> Option<PlacementChange> {
     let forget_after = |start_time: Timestamp| {
-        (now.0.saturating_sub(start_time.0) >= SKIP_RETENTION_MS).then_some(ChangeReplicaSet::RemoveSkip(skip))
+        (now.0.saturating_sub(start_time.0) >= SKIP_RETENTION_MS).then_some(PlacementChange::RemoveSkip(skip))
     };
     match (skip.committed_at, outcome) {
         (Some(start_time), _) => forget_after(start_time),
-        (None, None | Some(TransactionStatus::Aborted)) => Some(ChangeReplicaSet::RemoveSkip(skip)),
+        (None, None | Some(TransactionStatus::Aborted)) => Some(PlacementChange::RemoveSkip(skip)),
         (None, Some(TransactionStatus::Committed)) => {
-            Some(ChangeReplicaSet::PutSkip(SkippedTransaction { committed_at: Some(now), ..skip }))
+            Some(PlacementChange::PutSkip(SkippedTransaction { committed_at: Some(now), ..skip }))
         }
         (None, Some(TransactionStatus::Open)) if has_writer => None,
         (None, Some(TransactionStatus::Open | TransactionStatus::Unknown)) => forget_after(skip.skipped_at),
@@ -128,7 +129,7 @@ mod tests {
             committed_at: None,
         };
         let (soon, late) = (Timestamp(1000), Timestamp(1000 + SKIP_RETENTION_MS));
-        let remove_change = Some(ChangeReplicaSet::RemoveSkip(skip));
+        let remove_change = Some(PlacementChange::RemoveSkip(skip));
         assert_eq!(
             review_skip(skip, Some(TransactionStatus::Open), true, late),
             None,
@@ -141,9 +142,12 @@ mod tests {
         let committed_skip = SkippedTransaction { committed_at: Some(soon), ..skip };
         assert_eq!(
             review_skip(skip, Some(TransactionStatus::Committed), true, soon),
-            Some(ChangeReplicaSet::PutSkip(committed_skip))
+            Some(PlacementChange::PutSkip(committed_skip))
         );
         assert_eq!(review_skip(committed_skip, None, true, soon), None);
-        assert_eq!(review_skip(committed_skip, None, true, late), Some(ChangeReplicaSet::RemoveSkip(committed_skip)));
+        assert_eq!(
+            review_skip(committed_skip, None, true, late),
+            Some(PlacementChange::RemoveSkip(committed_skip))
+        );
     }
 }

@@ -49,8 +49,10 @@ impl RegionStatusCache {
 
     /// Returns whether a query is in flight that is worth waiting for.
     pub fn should_wait(&self, now: Timestamp) -> bool {
-        let failed_recently =
-            self.last_error.as_ref().is_some_and(|(recorded_at, _)| now.0.saturating_sub(recorded_at.0) < FAILURE_BACKOFF_MS);
+        let failed_recently = self
+            .last_error
+            .as_ref()
+            .is_some_and(|(recorded_at, _)| now.0.saturating_sub(recorded_at.0) < FAILURE_BACKOFF_MS);
         self.is_in_flight && !failed_recently
     }
 

@@ -54,14 +54,18 @@ impl ConnectionLimiter {
         let limit = self.limit.load(Relaxed);
         if let Some(index) = permits.iter().position(|permit| permit.0.as_ptr() == Arc::as_ptr(self)) {
             // A single atomic update ensures that no more permits are revoked than necessary.
-            let revoked = self.open_connections.fetch_update(Relaxed, Relaxed, |open_count| (open_count > limit).then(|| open_count - 1));
+            let revoked = self
+                .open_connections
+                .fetch_update(Relaxed, Relaxed, |open_count| (open_count > limit).then(|| open_count - 1));
             if revoked.is_ok() {
                 permits.swap_remove(index).0 = Weak::new();
             }
             return revoked.is_err();
         }
         permits.retain(|permit| permit.0.strong_count() > 0);
-        let acquired = self.open_connections.fetch_update(Relaxed, Relaxed, |open_count| (open_count < limit).then(|| open_count + 1));
+        let acquired = self
+            .open_connections
+            .fetch_update(Relaxed, Relaxed, |open_count| (open_count < limit).then(|| open_count + 1));
         if acquired.is_ok() {
             permits.push(ConnectionPermit(Arc::downgrade(self)));
         }

@@ -53,7 +53,8 @@ impl RefillClock {
     }
 
     fn refilled_at(&self, now: Duration) -> f64 {
-        self.refilled_units + now.saturating_sub(self.share_set_at).as_secs_f64() * self.share.units_per_second
+        self.refilled_units
+            + now.saturating_sub(self.share_set_at).as_secs_f64() * self.share.units_per_second
     }
 
     /// Returns the units consumed up to `mark` that have not been refilled yet.

@@ -29,7 +29,8 @@ pub async fn local_at_risk(reads: &Reads, shards: Vec<ShardId>) -> Result<RiskRe
 /// Blocking form of [`local_at_risk`]: computes the other regions' backlog from this node's replicas.
 pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
     let state = reads.catalog().state();
-    let other_regions = state.regions().map(|row| &row.name).filter(|name| **name != reads.local_node().region);
+    let other_regions =
+        state.regions().map(|row| &row.name).filter(|name| **name != reads.local_node().region);
     let other_regions: Vec<&RegionName> = other_regions.collect();
     let mut backlogs = vec![v1::Backlog::default(); other_regions.len()];
     let mut is_known = vec![true; other_regions.len()];
@@ -65,13 +66,14 @@ pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
             None => at_risk.unknown_shards += 1,
         }
     }
-    let links = other_regions.into_iter().zip(backlogs).zip(is_known).map(|((region, backlog), known)| v1::Link {
-        origin: reads.local_node().region.to_string(),
-        region: region.to_string(),
-        backlog: Some(backlog),
-        known: Some(known),
-        ..v1::Link::default()
-    });
+    let links =
+        other_regions.into_iter().zip(backlogs).zip(is_known).map(|((region, backlog), known)| v1::Link {
+            origin: reads.local_node().region.to_string(),
+            region: region.to_string(),
+            backlog: Some(backlog),
+            known: Some(known),
+            ..v1::Link::default()
+        });
     (links.collect(), at_risk)
 }
 

@@ -98,7 +98,11 @@ impl Reads {
                 unconfirmed_shards.insert(shard);
             }
         }
-        let extents = if led_shards.is_empty() { Vec::new() } else { self.local_extents(stream, led_shards, None).await? };
+        let extents = if led_shards.is_empty() {
+            Vec::new()
+        } else {
+            self.local_extents(stream, led_shards, None).await?
+        };
         Ok((extents, unconfirmed_shards))
     }
 
@@ -108,7 +112,11 @@ impl Reads {
         let surviving_seq = self.last_surviving_seq(shard);
         let confirmed = async {
             let committed_seq = handle.read_committed_mark().await.ok()?;
-            handle.watch_progress().wait_for(|progress| progress.applied >= committed_seq.max(surviving_seq)).await.ok()?;
+            handle
+                .watch_progress()
+                .wait_for(|progress| progress.applied >= committed_seq.max(surviving_seq))
+                .await
+                .ok()?;
             Some(())
         };
         tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await.is_ok_and(|confirmed| confirmed.is_some())

@@ -51,7 +51,10 @@ pub struct NodeContext(ErasedArc<Inner>);
 impl NodeContext {
     /// Requests fail with NOT_READY until [`NodeContext::set_ready`], and reads until [`NodeContext::set_readable`].
     pub fn new(components: NodeComponents) -> Self {
-        let label = NodeLabel { region: components.local_node.region.to_string(), node: components.local_node.node.0 };
+        let label = NodeLabel {
+            region: components.local_node.region.to_string(),
+            node: components.local_node.node.0,
+        };
         components.metrics.node_info.get_or_create(&label).set(1);
         Self(ErasedArc::new(Inner {
             components,

@@ -68,8 +68,11 @@ impl Reads {
         progress: &Arc<DigestProgress>,
     ) -> Result<Vec<Outcome>, ApiError> {
         let lanes = ranges.len().min(MAX_LANES_PER_PASS) as u64;
-        let permit =
-            progress.keep_alive_during(self.digest_budget().acquire(DIGEST_MEMORY_PER_CALL + lanes * DIGEST_MEMORY_PER_LANE)).await;
+        let permit = progress
+            .keep_alive_during(
+                self.digest_budget().acquire(DIGEST_MEMORY_PER_CALL + lanes * DIGEST_MEMORY_PER_LANE),
+            )
+            .await;
         let (part, shared_progress) = (progress.add_part(), progress.clone());
         let on_progress = move |digested| {
             // The permit is held until reading ends, which may outlive this call.
@@ -77,7 +80,8 @@ impl Reads {
             shared_progress.set_progress(part, digested);
         };
         let batches_only: Vec<bool> = ranges.iter().map(|range| range.batches_only).collect();
-        let digests = self.host().reader().compute_digests(ranges, DigestPriority::Background, on_progress).await;
+        let digests =
+            self.host().reader().compute_digests(ranges, DigestPriority::Background, on_progress).await;
         let outcome = |(digest, batches_only): (Result<LaneDigest, ReadError>, bool)| match digest {
             Ok(digest) => Outcome::Digest(to_wire(digest, batches_only)),
             Err(error) if error.is_transient() => Outcome::Unreachable(read_error(&error).message),
@@ -116,7 +120,8 @@ impl Reads {
         for (index, range) in ranges.iter().enumerate() {
             match self.shard_of(range.lane) {
                 Some(shard) => shards.entry(shard).or_default().push(index),
-                None => unknown_origin_outcomes.push((index, Outcome::Unreachable(unknown_origin_error(range.lane).message))),
+                None => unknown_origin_outcomes
+                    .push((index, Outcome::Unreachable(unknown_origin_error(range.lane).message))),
             }
         }
         let ranges_in = |shard_ids: &[ShardId]| -> (Vec<usize>, Vec<LaneRange>) {
@@ -152,7 +157,9 @@ impl Reads {
             let indices = shards.get(shard).into_iter().flatten();
             indices.map(move |&index| (index, Outcome::Unreachable(reason.clone())))
         });
-        Ok(to_range_digests(responses.into_iter().flatten().chain(unreachable_outcomes).chain(unknown_origin_outcomes)))
+        Ok(to_range_digests(
+            responses.into_iter().flatten().chain(unreachable_outcomes).chain(unknown_origin_outcomes),
+        ))
     }
 }
 

@@ -25,7 +25,8 @@ pub struct Extent {
 impl Reads {
     /// Offset at which an open transaction blocks the readers of a lane, if any.
     pub fn blocked_at(&self, extent: &Extent) -> Option<Offset> {
-        Some(self.stable_offset(extent.lane, extent.last_stable_offset, extent.end)).filter(|stable| *stable < extent.end)
+        Some(self.stable_offset(extent.lane, extent.last_stable_offset, extent.end))
+            .filter(|stable| *stable < extent.end)
     }
 
     /// Returns the offset up to which committed reads may go in a lane whose oldest open transaction begins at

@@ -35,11 +35,13 @@ pub(crate) fn split_at_gap(
     lane_end: Offset,
     mode: ReadMode,
 ) -> Option<LocalGap> {
-    let is_unknown =
-        |batch: &LaneBatch| mode != ReadMode::Uncommitted && batch.transaction_status == TransactionStatus::Unknown;
+    let is_unknown = |batch: &LaneBatch| {
+        mode != ReadMode::Uncommitted && batch.transaction_status == TransactionStatus::Unknown
+    };
     batches.retain(|batch| batch.next_offset() > from);
-    let starts_gap =
-        |pair: &[LaneBatch]| pair[1].base_offset > pair[0].next_offset() || (is_unknown(&pair[1]) && !is_unknown(&pair[0]));
+    let starts_gap = |pair: &[LaneBatch]| {
+        pair[1].base_offset > pair[0].next_offset() || (is_unknown(&pair[1]) && !is_unknown(&pair[0]))
+    };
     if let Some(last) = batches.windows(2).position(starts_gap) {
         batches.truncate(last + 1);
     }
@@ -48,7 +50,11 @@ pub(crate) fn split_at_gap(
         Some(last) if first_offset <= from || mode == ReadMode::Subscription => {
             Some(LocalGap { end_offset: last.next_offset(), lane_end, is_undecided: true })
         }
-        _ => (first_offset > from).then_some(LocalGap { end_offset: first_offset, lane_end, is_undecided: false }),
+        _ => (first_offset > from).then_some(LocalGap {
+            end_offset: first_offset,
+            lane_end,
+            is_undecided: false,
+        }),
     }
 }
 
@@ -97,7 +103,8 @@ impl GapSearch {
             return false;
         }
         let is_usable = |batch: &&LaneBatch| {
-            batch.base_offset < self.gap.end_offset && !(needs_outcome && batch.transaction_status == TransactionStatus::Open)
+            batch.base_offset < self.gap.end_offset
+                && !(needs_outcome && batch.transaction_status == TransactionStatus::Open)
         };
         let usable_batches = batches.iter().take_while(is_usable).count();
         batches.truncate(usable_batches);
@@ -110,7 +117,9 @@ impl GapSearch {
 
     pub fn finish(self) -> GapFallback {
         match (self.mode, self.failed_region) {
-            (ReadMode::Subscription, _) if self.resume_at < self.gap.end_offset => GapFallback::SkipTo(self.resume_at),
+            (ReadMode::Subscription, _) if self.resume_at < self.gap.end_offset => {
+                GapFallback::SkipTo(self.resume_at)
+            }
             // Read locally again, because a transaction's outcome may have arrived since the gap was found.
             (ReadMode::Subscription, _) => GapFallback::ReadLocal,
             (_, Some(region)) => GapFallback::Retry(region),

@@ -23,7 +23,11 @@ fn gap(next: u64, is_undecided: bool) -> LocalGap {
 }
 
 /// Returns the number of batches that remain, and the gap at `from`.
-fn split(stored_batches: &[(u64, TransactionStatus)], from: u64, mode: ReadMode) -> (usize, Option<LocalGap>) {
+fn split(
+    stored_batches: &[(u64, TransactionStatus)],
+    from: u64,
+    mode: ReadMode,
+) -> (usize, Option<LocalGap>) {
     let mut read = batches(stored_batches);
     let found_gap = split_at_gap(&mut read, Offset(from), LANE_END, mode);
     (read.len(), found_gap)

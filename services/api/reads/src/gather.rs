@@ -27,7 +27,8 @@ pub struct GatherResult<T> {
 impl Reads {
     /// The error for a shard that no reachable node serves.
     pub fn shard_unreachable_error(&self, shard: ShardId) -> ApiError {
-        let (name, holders) = (self.catalog().state().shard_name(shard), self.region().readable_replicas(shard));
+        let (name, holders) =
+            (self.catalog().state().shard_name(shard), self.region().readable_replicas(shard));
         let message = if holders.members.is_empty() {
             format!("this node does not know the placement of shard {name} yet; try again")
         } else {
@@ -92,7 +93,8 @@ impl Reads {
                 shards_by_source.entry(source).or_default().push(shard);
             }
             let local_part = shards_by_source.remove(&ReadSource::Local);
-            unreachable_shards.retain(|shard| !local_part.as_ref().is_some_and(|local_part| local_part.contains(shard)));
+            unreachable_shards
+                .retain(|shard| !local_part.as_ref().is_some_and(|local_part| local_part.contains(shard)));
             let local_part = async {
                 if let Some(local_part) = local_part { local(local_part).await.map(Some) } else { Ok(None) }
             };
@@ -150,7 +152,8 @@ impl Reads {
         H: Future<Output = Result<T, ApiError>>,
         O: Future<Output = Result<(T, BTreeSet<ShardId>), PeerError>>,
     {
-        let GatherResult { responses, unreachable_shards } = self.gather(shards, GATHER_TIMEOUT, local, remote).await?;
+        let GatherResult { responses, unreachable_shards } =
+            self.gather(shards, GATHER_TIMEOUT, local, remote).await?;
         match unreachable_shards.first() {
             Some(&shard) => Err(self.shard_unreachable_error(shard)),
             None => Ok(responses),

@@ -25,9 +25,11 @@ pub async fn local_lane_index(
         let offset = reader.offset_at_time(lane, time.map_or(state.max_timestamp, Timestamp))?;
         let mut producers = Vec::new();
         if with_producers {
-            let open_transactions = reader.open_transactions()?.into_iter().filter(|(open_lane, _)| *open_lane == lane);
-            let open_transactions: BTreeMap<ProducerId, Offset> =
-                open_transactions.map(|(_, open_transactions)| (open_transactions.producer, open_transactions.first_offset)).collect();
+            let open_transactions =
+                reader.open_transactions()?.into_iter().filter(|(open_lane, _)| *open_lane == lane);
+            let open_transactions: BTreeMap<ProducerId, Offset> = open_transactions
+                .map(|(_, open_transactions)| (open_transactions.producer, open_transactions.first_offset))
+                .collect();
             let mut states: BTreeMap<_, _> =
                 reader.producers(lane, ProducerId(0), MAX_LISTED_PRODUCERS)?.into_iter().collect();
             for id in open_transactions.keys() {

@@ -23,7 +23,13 @@ pub struct LaneBatch {
 impl LaneBatch {
     /// Returns an empty batch, which signals that nothing before its base offset is retained.
     pub fn gap_before(base_offset: Offset) -> Self {
-        Self { base_offset, event_count: 0, hlc: 0, batch: Bytes::new(), transaction_status: TransactionStatus::Committed }
+        Self {
+            base_offset,
+            event_count: 0,
+            hlc: 0,
+            batch: Bytes::new(),
+            transaction_status: TransactionStatus::Committed,
+        }
     }
 
     pub fn next_offset(&self) -> Offset {
@@ -51,9 +57,10 @@ pub fn committed_view((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<Lane
                 end = batch.base_offset;
                 break;
             }
-            TransactionStatus::Unknown => {
-                LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(batch.next_offset()) }
-            }
+            TransactionStatus::Unknown => LaneBatch {
+                transaction_status: TransactionStatus::Unknown,
+                ..LaneBatch::gap_before(batch.next_offset())
+            },
             _ if batch.is_hidden() => batch,
             TransactionStatus::Committed | TransactionStatus::Aborted => {
                 LaneBatch { batch: clear_transactional_flag(batch.batch), ..batch }
@@ -126,8 +133,15 @@ mod tests {
         plain.push(&Event::default()).unwrap();
         let plain = plain.build().unwrap();
         let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
-        let marker = Marker { producer, epoch, is_committed: true, transaction_number: 1, fences_previous_epoch: false };
-        let (marker, events) = (marker.to_batch(Timestamp(1)).unwrap(), set_transactional_flag(plain.clone()));
+        let marker = Marker {
+            producer,
+            epoch,
+            is_committed: true,
+            transaction_number: 1,
+            fences_previous_epoch: false,
+        };
+        let (marker, events) =
+            (marker.to_batch(Timestamp(1)).unwrap(), set_transactional_flag(plain.clone()));
         let stored = [
             (&events, TransactionStatus::Committed),
             (&marker, TransactionStatus::Committed),
@@ -145,8 +159,12 @@ mod tests {
             transaction_status: status_from_wire(status_to_wire(status)),
         };
         let (visible_batches, end) = committed_view(((0..).zip(stored).map(batch).collect(), Offset(7)));
-        let gap = LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) };
+        let gap =
+            LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) };
         assert_eq!((&visible_batches[0].batch, &visible_batches[3], end), (&plain, &gap, Offset(5)));
-        assert_eq!(visible_batches.iter().map(LaneBatch::is_hidden).collect::<Vec<_>>(), [false, true, true, false]);
+        assert_eq!(
+            visible_batches.iter().map(LaneBatch::is_hidden).collect::<Vec<_>>(),
+            [false, true, true, false]
+        );
     }
 }

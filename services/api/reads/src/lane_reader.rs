@@ -87,7 +87,8 @@ impl LaneReader<'_> {
         let Some((mut batches, end, memory)) = self.read_within_budget(self.source).await? else {
             return Ok(None);
         };
-        let has_unknown = || batches.iter().any(|batch| batch.transaction_status == TransactionStatus::Unknown);
+        let has_unknown =
+            || batches.iter().any(|batch| batch.transaction_status == TransactionStatus::Unknown);
         let has_gaps = || self.reads.missed_gaps(self.lane.stream).iter().any(|gap| gap.lane == self.lane);
         // Kafka readers look for an outcome in other regions only if the transaction's marker may be in a gap.
         let skips_outcome_search = self.mode == ReadMode::Committed && !(has_unknown() && has_gaps());
@@ -105,7 +106,8 @@ impl LaneReader<'_> {
         let Self { reads, lane, start_offset, mode, .. } = *self;
         let remote_ranges = remote_ranges.get(reads, lane.stream).await;
         let lane_ranges = remote_ranges.get(&lane).map_or(&[][..], Vec::as_slice);
-        let (mut search, first_untrimmed) = (GapSearch::new(start_offset, gap, mode), reads.first_untrimmed(lane));
+        let (mut search, first_untrimmed) =
+            (GapSearch::new(start_offset, gap, mode), reads.first_untrimmed(lane));
         for remote_range in lane_ranges {
             if !search.should_fetch(remote_range, first_untrimmed) {
                 continue;
@@ -140,11 +142,15 @@ impl LaneReader<'_> {
         let Self { reads, lane, start_offset, max_bytes, budget, .. } = *self;
         let read = || async move {
             match source {
-                ReadSource::Local => reads.read_local(lane, start_offset, max_bytes).await.map_err(PeerError::Rejected),
-                ReadSource::Peer(node) => reads.peers().read_lane(node, lane, start_offset, max_bytes as u64).await,
-                ReadSource::Unavailable => {
-                    Box::pin(read_in_region(reads, lane, start_offset, max_bytes)).await.map_err(PeerError::Rejected)
+                ReadSource::Local => {
+                    reads.read_local(lane, start_offset, max_bytes).await.map_err(PeerError::Rejected)
                 }
+                ReadSource::Peer(node) => {
+                    reads.peers().read_lane(node, lane, start_offset, max_bytes as u64).await
+                }
+                ReadSource::Unavailable => Box::pin(read_in_region(reads, lane, start_offset, max_bytes))
+                    .await
+                    .map_err(PeerError::Rejected),
             }
         };
         if !self.holds_memory {
@@ -153,7 +159,9 @@ impl LaneReader<'_> {
         let Some(mut memory) = budget.try_acquire(max_bytes as u64) else { return Ok(None) };
         let (batches, end) = read().await?;
         let bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
-        let Some(extra_permit) = budget.try_acquire(bytes.saturating_sub(memory.bytes())) else { return Ok(None) };
+        let Some(extra_permit) = budget.try_acquire(bytes.saturating_sub(memory.bytes())) else {
+            return Ok(None);
+        };
         memory.merge(extra_permit);
         Ok(Some((batches, end, memory.split(bytes))))
     }

@@ -73,7 +73,8 @@ impl LaneWatch {
             let Some(changed_lanes) = self.reader.lanes_after(shard, previous_seq) else {
                 return Some(NewEvents::AnyOf(shard));
             };
-            let lanes: Vec<Lane> = changed_lanes.into_iter().filter(|lane| lane.stream == self.stream).collect();
+            let lanes: Vec<Lane> =
+                changed_lanes.into_iter().filter(|lane| lane.stream == self.stream).collect();
             if !lanes.is_empty() {
                 return Some(NewEvents::Lanes(lanes));
             }

@@ -36,13 +36,14 @@ impl Reads {
                 };
                 let offset_at_time = offset_at_time.unwrap_or(state.end);
                 let bytes = state.bytes.saturating_sub(state.dropped_bytes);
-                let last_stable_offset = reads.stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end);
+                let last_stable_offset =
+                    reads.stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end);
                 extents.push(Extent {
                     lane,
                     start: state.start,
                     end: state.end,
                     bytes,
-                     offset_at_time,
+                    offset_at_time,
                     last_stable_offset,
                 });
             }
@@ -86,7 +87,8 @@ impl Reads {
 
     async fn resolve_outcomes(&self, lane: Lane, batches: &mut [LaneBatch]) -> Result<(), ApiError> {
         let (Some(first_batch), Some(last_batch)) = (batches.first(), batches.last()) else { return Ok(()) };
-        let (reader, from, end_offset) = (self.host().reader(), first_batch.base_offset, last_batch.next_offset());
+        let (reader, from, end_offset) =
+            (self.host().reader(), first_batch.base_offset, last_batch.next_offset());
         // Read the lane's start offset last, because dropping events also drops their transaction index rows.
         let lookup = move || {
             Ok((

@@ -111,7 +111,9 @@ impl Reads {
         shared_ends: &SharedEnds,
     ) -> OriginEnds {
         let state = self.catalog().state();
-        let Some(region) = state.region(origin.region) else { return OriginEnds::unknown(stream, covered_hlc) };
+        let Some(region) = state.region(origin.region) else {
+            return OriginEnds::unknown(stream, covered_hlc);
+        };
         let replicas = region.shards_of(origin).filter_map(|shard| self.host().get(shard));
         let covered_hlc = replicas.map(|replica| replica.progress().hlc).fold(covered_hlc, Hlc::max);
         let previous_ends = shared_ends.latest();
@@ -180,7 +182,8 @@ impl Reads {
         let mut ends = Cursor::start(stream);
         for extent in self.confirmed_extents(stream, shards).await? {
             // End one event into an open transaction, so that a reader sees it and can decide whether to wait.
-            let end = self.blocked_at(&extent).map_or(extent.end, |first_open_offset| first_open_offset.plus(1));
+            let end =
+                self.blocked_at(&extent).map_or(extent.end, |first_open_offset| first_open_offset.plus(1));
             ends.set(origin, extent.lane.partition, end);
         }
         Ok(Some(v1::ReadOriginEndsResponse { ends: ends.to_bytes().into(), time_ms }))

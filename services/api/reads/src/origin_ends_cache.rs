@@ -60,7 +60,13 @@ impl SharedEnds {
 
     /// Requests newer ends than `seen_ends` for a reader that is delaying a batch, and registers `waiter`. Returns
     /// `true` if the caller must start the lookup task.
-    pub fn request(&self, seen_ends: &Arc<OriginEnds>, held_hlc: Hlc, waiter: &Arc<Notify>, now: Instant) -> bool {
+    pub fn request(
+        &self,
+        seen_ends: &Arc<OriginEnds>,
+        held_hlc: Hlc,
+        waiter: &Arc<Notify>,
+        now: Instant,
+    ) -> bool {
         let mut state = self.0.lock();
         if !Arc::ptr_eq(&state.latest_ends, seen_ends) {
             waiter.notify_one();
@@ -151,11 +157,17 @@ mod tests {
         assert_eq!(shared_ends.begin_attempt(), Hlc(5));
         assert!(!shared_ends.request(&initial_ends, Hlc(7), &waiter, now) && !is_woken());
         shared_ends.publish(OriginEnds::unknown(STREAM, Hlc(5)), now);
-        assert!(is_woken() && shared_ends.should_continue(), "the second batch was read after the lookup began");
+        assert!(
+            is_woken() && shared_ends.should_continue(),
+            "the second batch was read after the lookup began"
+        );
         assert_eq!(shared_ends.begin_attempt(), Hlc(7));
         shared_ends.publish(OriginEnds::unknown(STREAM, Hlc(9)), now);
         assert!(!shared_ends.should_continue());
-        assert!(!shared_ends.request(&initial_ends, Hlc(8), &waiter, now) && is_woken(), "it has missed newer ends");
+        assert!(
+            !shared_ends.request(&initial_ends, Hlc(8), &waiter, now) && is_woken(),
+            "it has missed newer ends"
+        );
         let latest = shared_ends.latest();
         assert!(!shared_ends.request(&latest, Hlc(8), &waiter, now));
         assert!(shared_ends.request(&latest, Hlc(8), &waiter, now + REFRESH_INTERVAL));

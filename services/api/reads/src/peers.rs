@@ -18,7 +18,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::digest_progress::{DigestProgress, DigestPartIndex};
+use crate::digest_progress::{DigestPartIndex, DigestProgress};
 use crate::lane_read::{LaneBatch, status_from_wire};
 use crate::reads::Reads;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
@@ -131,7 +131,13 @@ impl Peers<'_> {
                 }
                 let (base_offset, event_count, transaction_status) =
                     (Offset(response.base_offset), response.events, status_from_wire(response.fate()));
-                batches.push(LaneBatch { base_offset, event_count, hlc: response.hlc, batch: response.batch, transaction_status });
+                batches.push(LaneBatch {
+                    base_offset,
+                    event_count,
+                    hlc: response.hlc,
+                    batch: response.batch,
+                    transaction_status,
+                });
             }
             Err(Status::unavailable("the response was interrupted"))
         })

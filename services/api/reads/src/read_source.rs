@@ -17,7 +17,11 @@ pub enum ReadSource {
 }
 
 /// Prefers this node, then the leader (which has all the data), then the current source, then any other replica.
-pub fn choose_source(current: ReadSource, holders: &ReadableReplicas, excluded: &BTreeSet<NodeId>) -> ReadSource {
+pub fn choose_source(
+    current: ReadSource,
+    holders: &ReadableReplicas,
+    excluded: &BTreeSet<NodeId>,
+) -> ReadSource {
     if holders.is_locally_readable {
         return ReadSource::Local;
     }

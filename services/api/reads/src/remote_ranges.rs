@@ -42,11 +42,13 @@ impl MissingHistory {
     pub fn reader_start(&self, lane: Lane, start: Offset) -> Offset {
         let remote_start = self.remote_starts.get(&lane).copied();
         let mut offset = start;
-        for gap in self.gaps.iter().rev().filter(|gap| gap.lane == lane && gap.newest_received_at >= self.since) {
+        for gap in
+            self.gaps.iter().rev().filter(|gap| gap.lane == lane && gap.newest_received_at >= self.since)
+        {
             // Ignore a gap that begins before `since` if another region stores its end, because that region knows the
             // exact start offset.
-            let is_stored_remotely =
-                gap.earliest_received_at() < self.since && remote_start.is_some_and(|first| first < gap.end_offset);
+            let is_stored_remotely = gap.earliest_received_at() < self.since
+                && remote_start.is_some_and(|first| first < gap.end_offset);
             if gap.end_offset >= offset && !is_stored_remotely {
                 offset = offset.min(gap.start_offset);
             }
@@ -79,8 +81,9 @@ impl Reads {
     ) -> RemoteRanges {
         let (state, local_region) = (self.catalog().state(), self.host().local_origin().region);
         let shards: Vec<ShardId> = shards.iter().copied().collect();
-        let remote_nodes =
-            state.nodes().filter(|node| node.region != local_region && !self.unreachable_nodes().contains(node.id));
+        let remote_nodes = state
+            .nodes()
+            .filter(|node| node.region != local_region && !self.unreachable_nodes().contains(node.id));
         let requests = remote_nodes.filter_map(|node| {
             let (region, shards) = (state.region(node.region)?.name.clone(), &shards);
             Some(async move {
@@ -112,7 +115,9 @@ impl Reads {
     pub async fn missing_history(&self, stream: StreamId, since: Option<Timestamp>) -> MissingHistory {
         let (state, gaps) = (self.catalog().state(), self.missed_gaps(stream));
         let may_lack_events = self.drops_oldest() || !gaps.is_empty();
-        let Some(row) = state.stream(stream).filter(|_| may_lack_events) else { return MissingHistory::default() };
+        let Some(row) = state.stream(stream).filter(|_| may_lack_events) else {
+            return MissingHistory::default();
+        };
         let retention = state.retention_policy(stream, self.host().local_origin().region);
         let since = self.retained_since(stream).max(since);
         let remote = match retention.max_bytes_per_lane {
@@ -124,7 +129,12 @@ impl Reads {
             Some((lane, ranges.iter().map(|range| range.start).min()?))
         };
         let remote_starts = remote.into_iter().filter_map(first).collect();
-        MissingHistory { gaps, remote_starts, since: since.unwrap_or_default(), trim_cursor: retention.trim_cursor }
+        MissingHistory {
+            gaps,
+            remote_starts,
+            since: since.unwrap_or_default(),
+            trim_cursor: retention.trim_cursor,
+        }
     }
 
     /// Returns the time from which this region should retain a stream's events, or `None` if it has no age limit.
@@ -204,8 +214,11 @@ mod tests {
         );
         let mut trimmed = Cursor::start(lane.stream);
         trimmed.set(lane.origin, lane.partition, Offset(33));
-        let history =
-            MissingHistory { gaps: vec![dropped_gap(30, 40)], trim_cursor: Some(trimmed), ..MissingHistory::default() };
+        let history = MissingHistory {
+            gaps: vec![dropped_gap(30, 40)],
+            trim_cursor: Some(trimmed),
+            ..MissingHistory::default()
+        };
         assert_eq!(history.reader_start(lane, Offset(40)), Offset(33));
     }
 }

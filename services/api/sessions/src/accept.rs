@@ -60,7 +60,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let incoming = accept(listener, "test", ConnectionSlots::new(2), Arc::default());
-        let finished_handshakes = handshakes(incoming, ServerTls::disabled(Audience::Clients)).buffer_unordered(9);
+        let finished_handshakes =
+            handshakes(incoming, ServerTls::disabled(Audience::Clients)).buffer_unordered(9);
         let mut accepted = std::pin::pin!(finished_handshakes.filter_map(std::future::ready));
         let _idle = TcpStream::connect(address).await.unwrap();
         let mut client = TcpStream::connect(address).await.unwrap();

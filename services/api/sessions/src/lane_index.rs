@@ -16,7 +16,11 @@ impl ProtocolSession {
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, SHARD_UNREACHABLE, DAMAGED.
-    pub async fn offset_for_time(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
+    pub async fn offset_for_time(
+        &self,
+        lane: Lane,
+        time: Option<Timestamp>,
+    ) -> Result<Option<Offset>, ApiError> {
         let request = v1::ReadLaneIndexRequest { time_ms: time.map(|time| time.0), ..Default::default() };
         Ok(self.query_lane_index(lane, request).await?.at.map(Offset))
     }
@@ -28,7 +32,10 @@ impl ProtocolSession {
     /// As [`ProtocolSession::offset_for_time`].
     pub async fn producers(&self, lane: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
         if !self.can_publish(lane.stream) {
-            self.0.read_call.authorized_stream(lane.stream).map_err(|error| self.0.read_call.record_rejection(error))?;
+            self.0
+                .read_call
+                .authorized_stream(lane.stream)
+                .map_err(|error| self.0.read_call.record_rejection(error))?;
         }
         let request = v1::ReadLaneIndexRequest { with_producers: true, ..Default::default() };
         Ok(self.query_lane_index(lane, request).await?.producers)

@@ -49,7 +49,8 @@ impl ProtocolSession {
 
     /// Returns how long the client should pause requests in this direction.
     pub fn throttle_time(&self, traffic: Traffic) -> Duration {
-        self.caller_quotas().map_or(Duration::ZERO, |quotas| quotas.wait_time(traffic.rate_limits()).min(MAX_THROTTLE_WAIT))
+        self.caller_quotas()
+            .map_or(Duration::ZERO, |quotas| quotas.wait_time(traffic.rate_limits()).min(MAX_THROTTLE_WAIT))
     }
 
     /// Waits until the next request in this direction may be read. A publisher waits indefinitely: its requests are
@@ -59,7 +60,9 @@ impl ProtocolSession {
         let gateway = self.0.describe_call.gateway();
         let max_wait = if traffic == Traffic::Ingress { Duration::MAX } else { MAX_THROTTLE_WAIT };
         while let Some(tenant) = self.quota_tenant() {
-            let Err(error) = gateway.wait_for_quota(tenant, traffic.rate_limits(), max_wait).await else { return };
+            let Err(error) = gateway.wait_for_quota(tenant, traffic.rate_limits(), max_wait).await else {
+                return;
+            };
             tokio::time::sleep(QUOTA_RECHECK_INTERVAL).await;
             if traffic == Traffic::Egress || error.reason != Reason::QuotaExceeded {
                 return;

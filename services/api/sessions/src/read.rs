@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use meridian_batch::{Limits, decode, clear_transactional_flag};
+use meridian_batch::{Limits, clear_transactional_flag, decode};
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Gap;
 use meridian_shard::ReadError;
@@ -131,7 +131,8 @@ impl ProtocolSession {
             .collect();
         let allowed_lanes =
             fetches.iter().map(|fetch| fetch.lane).filter(|lane| !stream_errors.contains_key(&lane.stream));
-        let (local_lanes, remote_lanes): (Vec<Lane>, Vec<Lane>) = allowed_lanes.partition(|lane| serves_lane(gateway, *lane));
+        let (local_lanes, remote_lanes): (Vec<Lane>, Vec<Lane>) =
+            allowed_lanes.partition(|lane| serves_lane(gateway, *lane));
         self.record_read_seqs(gateway, &local_lanes);
         let mut bounds = local_bounds(gateway, local_lanes).await;
         if !remote_lanes.is_empty() {
@@ -141,7 +142,8 @@ impl ProtocolSession {
         let bounds_of = |fetch: &LaneFetch| match stream_errors.get(&fetch.lane.stream) {
             Some(error) => Err(error.clone()),
             None => {
-                let bounds = bounds.get(&fetch.lane).cloned().unwrap_or_else(|| unreachable_error(fetch.lane));
+                let bounds =
+                    bounds.get(&fetch.lane).cloned().unwrap_or_else(|| unreachable_error(fetch.lane));
                 bounds.map(|(start, stable, end)| {
                     let start = first_readable_offset(gateway, fetch.lane, start, end);
                     (start, gateway.reads().stable_offset(fetch.lane, stable, end).max(start), end)
@@ -186,11 +188,17 @@ impl ProtocolSession {
             transaction_notices: transaction_notices(&[]),
             memory_permit: Box::new(()),
         };
-        if from_offset < start_offset && from_offset < self.0.read_call.gateway().reads().first_untrimmed(lane) {
+        if from_offset < start_offset
+            && from_offset < self.0.read_call.gateway().reads().first_untrimmed(lane)
+        {
             return Ok(empty_result(start_offset));
         }
         // Events that this region has deleted may still be readable from another region.
-        let mut gap = (from_offset < start_offset).then_some(LocalGap { end_offset: start_offset, lane_end: end_offset, is_undecided: false });
+        let mut gap = (from_offset < start_offset).then_some(LocalGap {
+            end_offset: start_offset,
+            lane_end: end_offset,
+            is_undecided: false,
+        });
         let start_offset = start_offset.min(from_offset);
         let readable_end = if only_stable { stable_offset } else { end_offset };
         if max_bytes == 0 || from_offset >= readable_end {
@@ -226,12 +234,17 @@ impl ProtocolSession {
             return Ok(empty_result(first.base_offset));
         }
         // The batches may be newer than the bounds, or come from another node, so adjust the bounds.
-        let first_open_offset =
-            batches.iter().find(|batch| batch.transaction_status == TransactionStatus::Open).map(|batch| batch.base_offset);
+        let first_open_offset = batches
+            .iter()
+            .find(|batch| batch.transaction_status == TransactionStatus::Open)
+            .map(|batch| batch.base_offset);
         if stable_offset == end_offset {
             stable_offset = batches.last().map_or(end_offset, LaneBatch::next_offset).max(end_offset);
         }
-        let (stable_offset, end_offset) = (first_open_offset.map_or(stable_offset, |first| first.min(stable_offset)), end_after_read.max(stable_offset));
+        let (stable_offset, end_offset) = (
+            first_open_offset.map_or(stable_offset, |first| first.min(stable_offset)),
+            end_after_read.max(stable_offset),
+        );
         batches.retain(|batch| !only_stable || batch.base_offset < stable_offset);
         let is_aborted = |batch: &&LaneBatch| {
             matches!(batch.transaction_status, TransactionStatus::Aborted | TransactionStatus::Unknown)
@@ -347,12 +360,17 @@ fn transactions_to_report(
     }
     for batch in batches.iter().filter(|batch| batch.transaction_status == TransactionStatus::Unknown) {
         // No skipped range is recorded if the transaction's end marker was lost or the origin region was restored.
-        let skip = placement.skips_of(lane).find(|skip| (skip.first_offset..skip.lane_end_offset).contains(&batch.base_offset));
+        let skip = placement
+            .skips_of(lane)
+            .find(|skip| (skip.first_offset..skip.lane_end_offset).contains(&batch.base_offset));
         notices.push((State::Skipped, skip.map_or(Offset::ZERO, |skip| skip.first_offset)));
     }
     notices.dedup();
     for skip in placement.skips_of(lane) {
-        if skip.committed_at.is_some_and(|committed_at| now.0.saturating_sub(committed_at.0) < COMMIT_NOTICE_TTL_MS) {
+        if skip
+            .committed_at
+            .is_some_and(|committed_at| now.0.saturating_sub(committed_at.0) < COMMIT_NOTICE_TTL_MS)
+        {
             notices.push((State::Committed, skip.first_offset));
         }
     }
@@ -410,9 +428,9 @@ async fn remote_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, La
             Ok(gathered) => {
                 let extents = extents_by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
                 bounds.extend(
-                    extents
-                        .into_iter()
-                        .map(|(lane, extent)| (lane, Ok((extent.start, extent.last_stable_offset, extent.end)))),
+                    extents.into_iter().map(|(lane, extent)| {
+                        (lane, Ok((extent.start, extent.last_stable_offset, extent.end)))
+                    }),
                 );
             }
             Err(error) => bounds.extend(lanes.into_iter().map(|lane| (lane, Err(error.clone())))),
@@ -440,7 +458,8 @@ async fn current_extents(
     if since.is_some() {
         origin_extents = gateway.reads().extents(row.id, origin_shards, since).await?;
     }
-    let mut gathered = gateway.reads().reachable_extents(row.id, mirror_shards, since, Duration::ZERO).await?;
+    let mut gathered =
+        gateway.reads().reachable_extents(row.id, mirror_shards, since, Duration::ZERO).await?;
     gathered.responses.push(origin_extents);
     let extents = extents_by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
     // Detect gaps in this region's copy that lie before a reader's start position, because the reader would otherwise
@@ -459,17 +478,36 @@ async fn current_extents(
         MissingHistory::default()
     };
     let resolved_extents = futures::stream::iter(extents).map(
-        |(lane, Extent { start: start_offset, end: end_offset, offset_at_time, last_stable_offset, bytes: retained_bytes, .. })| async move {
+        |(
+            lane,
+            Extent {
+                start: start_offset,
+                end: end_offset,
+                offset_at_time,
+                last_stable_offset,
+                bytes: retained_bytes,
+                ..
+            },
+        )| async move {
             let readable_start = first_readable_offset(gateway, lane, start_offset, end_offset);
-            let (start_offset, offset_at_time) = (missing_history.first_available(lane, readable_start), offset_at_time.max(readable_start));
-            let offset_at_time = match (since, missing_history.reader_start(lane, offset_at_time).max(start_offset)) {
-                (Some(_), earlier) if earlier < offset_at_time => Some(earlier),
-                (Some(since), _) if offset_at_time < end_offset => {
-                    Some(seek_time_in_batch(gateway, lane, offset_at_time, since).await?)
-                }
-                _ => None,
-            };
-            Ok::<_, ApiError>(LaneExtent { lane, start_offset, end_offset, stable_offset: last_stable_offset.max(readable_start), time_offset: offset_at_time, retained_bytes })
+            let (start_offset, offset_at_time) =
+                (missing_history.first_available(lane, readable_start), offset_at_time.max(readable_start));
+            let offset_at_time =
+                match (since, missing_history.reader_start(lane, offset_at_time).max(start_offset)) {
+                    (Some(_), earlier) if earlier < offset_at_time => Some(earlier),
+                    (Some(since), _) if offset_at_time < end_offset => {
+                        Some(seek_time_in_batch(gateway, lane, offset_at_time, since).await?)
+                    }
+                    _ => None,
+                };
+            Ok::<_, ApiError>(LaneExtent {
+                lane,
+                start_offset,
+                end_offset,
+                stable_offset: last_stable_offset.max(readable_start),
+                time_offset: offset_at_time,
+                retained_bytes,
+            })
         },
     );
     resolved_extents.buffered(MAX_CONCURRENT_TIME_LOOKUPS).collect::<Vec<_>>().await.into_iter().collect()
@@ -494,7 +532,8 @@ async fn seek_time_in_batch(
     let find_offset = move || {
         let mut records = decode(clear_transactional_flag(batch), &Limits::STORED)
             .map_err(|error| damaged_batch_error(lane, base_offset, &error))?;
-        let matching_record = records.find(|record| record.offset >= batch_offset && record.event.timestamp >= since);
+        let matching_record =
+            records.find(|record| record.offset >= batch_offset && record.event.timestamp >= since);
         Ok::<_, ApiError>(matching_record.map_or(batch_offset, |record| record.offset))
     };
     tokio::task::spawn_blocking(find_offset).await.map_err(|_| gateway.not_ready_error())?
@@ -510,7 +549,8 @@ fn extents_by_lane(
     let GatherResult { responses, unreachable_shards } = gathered;
     let extents: BTreeMap<Lane, Extent> =
         responses.into_iter().flatten().map(|extent| (extent.lane, extent)).collect();
-    let has_responded = |lane: &Lane| shard_of(*lane).is_some_and(|shard| !unreachable_shards.contains(&shard));
+    let has_responded =
+        |lane: &Lane| shard_of(*lane).is_some_and(|shard| !unreachable_shards.contains(&shard));
     let empty_extent = |lane| Extent {
         lane,
         start: Offset::ZERO,

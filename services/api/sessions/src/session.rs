@@ -118,7 +118,8 @@ impl ProtocolSessions {
             };
             Ok::<_, ApiError>(AuthorizedCall { path, peer_addr, gateway })
         };
-        let (describe_call, publish_call, read_call) = (authorize_call(DESCRIBE_PATH)?, authorize_call(PUBLISH_PATH)?, authorize_call(READ_PATH)?);
+        let (describe_call, publish_call, read_call) =
+            (authorize_call(DESCRIBE_PATH)?, authorize_call(PUBLISH_PATH)?, authorize_call(READ_PATH)?);
         Ok(ProtocolSession(Arc::new(Inner {
             services: self.services.clone(),
             groups: self.groups.clone(),
@@ -178,7 +179,9 @@ impl AuthorizedCall {
 
     /// Records a rejection in the metrics and the audit stream, and returns the error.
     pub fn record_rejection(&self, error: ApiError) -> ApiError {
-        self.gateway.with_audit_context(self.path, &HeaderMap::new(), Some(self.peer_addr)).record_rejection(&error);
+        self.gateway
+            .with_audit_context(self.path, &HeaderMap::new(), Some(self.peer_addr))
+            .record_rejection(&error);
         error
     }
 
@@ -229,7 +232,11 @@ impl ProtocolSession {
     /// # Errors
     /// UNAUTHENTICATED, with the reason.
     pub fn check_credentials(&self) -> Result<(), ApiError> {
-        self.0.describe_call.authenticated_gateway().map(drop).map_err(|error| self.0.describe_call.record_rejection(error))
+        self.0
+            .describe_call
+            .authenticated_gateway()
+            .map(drop)
+            .map_err(|error| self.0.describe_call.record_rejection(error))
     }
 
     /// Returns the client's principal, or `None` if authentication is disabled.
@@ -242,7 +249,11 @@ impl ProtocolSession {
         let Some((gateway, state, tenant)) = self.tenant_context() else { return Vec::new() };
         let can_see_all_streams = gateway.can_see(&Resource::Tenant(tenant.name.clone()));
         let rows = state.streams_of(tenant.id, None);
-        rows.filter(|stream_row| can_see_all_streams || gateway.can_see_stream(&tenant.name, &stream_row.name)).cloned().collect()
+        rows.filter(|stream_row| {
+            can_see_all_streams || gateway.can_see_stream(&tenant.name, &stream_row.name)
+        })
+        .cloned()
+        .collect()
     }
 
     /// Returns the stream with this name, if it is in this node's catalog and visible to the client.
@@ -304,8 +315,11 @@ impl ProtocolSession {
     pub fn group_coordinator(&self, group: &str) -> Option<NodeId> {
         let gateway = self.0.describe_call.authenticated_gateway().ok()?;
         let tenant = gateway.default_tenant().ok()?;
-        let tenant =
-            gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |stream_row| stream_row.id);
+        let tenant = gateway
+            .catalog()
+            .state()
+            .tenant_by_name(&tenant)
+            .map_or(TenantId::DEFAULT, |stream_row| stream_row.id);
         // Any stream id will do, because the stream does not affect which shard stores a group.
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
         match gateway.region().route(self.0.groups.shard_of_group(&id)) {

@@ -22,7 +22,9 @@ impl ProtocolSession {
     ) -> Result<v1::TransactionResponse, ApiError> {
         let transactional_id = (!is_read_only(&request)).then(|| request.id.clone());
         let result = self.authorize_and_forward(request).await;
-        if let (Some(transactional_id), Ok(_)) = (transactional_id, self.0.publish_call.authenticated_gateway()) {
+        if let (Some(transactional_id), Ok(_)) =
+            (transactional_id, self.0.publish_call.authenticated_gateway())
+        {
             let principal = self.principal().map(ToString::to_string).unwrap_or_default();
             self.0.groups.transaction_log().log_if_rejected(&transactional_id, &principal, &result);
         }
@@ -34,8 +36,11 @@ impl ProtocolSession {
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
         let read_only = is_read_only(&request);
-        let gateway =
-            if read_only { self.0.describe_call.authenticated_gateway()? } else { self.0.publish_call.authenticated_gateway()? };
+        let gateway = if read_only {
+            self.0.describe_call.authenticated_gateway()?
+        } else {
+            self.0.publish_call.authenticated_gateway()?
+        };
         gateway.check_ready()?;
         if read_only && !gateway.transactions_enabled() {
             return Ok(v1::TransactionResponse::default());
@@ -47,7 +52,8 @@ impl ProtocolSession {
             ));
         }
         let tenant_name = gateway.default_tenant()?;
-        let tenant = gateway.catalog().state().tenant_by_name(&tenant_name).map_or(TenantId::DEFAULT, |row| row.id);
+        let tenant =
+            gateway.catalog().state().tenant_by_name(&tenant_name).map_or(TenantId::DEFAULT, |row| row.id);
         match &request.ask {
             Some(Ask::Init(_)) => gateway.require_feature_level(FeatureLevel::Transactions).await?,
             Some(Ask::Add(add)) => self.authorize_add(add)?,
@@ -69,7 +75,11 @@ impl ProtocolSession {
 
     /// Returns whether the client may publish to a stream.
     pub fn can_publish(&self, stream: StreamId) -> bool {
-        self.0.publish_call.authenticated_gateway().and_then(|_| self.0.publish_call.authorized_stream(stream)).is_ok()
+        self.0
+            .publish_call
+            .authenticated_gateway()
+            .and_then(|_| self.0.publish_call.authorized_stream(stream))
+            .is_ok()
     }
 
     fn authorize_add(&self, add: &Add) -> Result<(), ApiError> {

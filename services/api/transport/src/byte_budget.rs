@@ -36,7 +36,11 @@ impl ByteBudget {
     pub fn sub_budget(&self, bytes: u64) -> Arc<Self> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         let sub_budget = Some((bytes, Arc::new(Semaphore::new(bytes as usize))));
-        Arc::new(Self { capacity_bytes: self.capacity_bytes, semaphore: self.semaphore.clone(), sub_budget_limit: sub_budget })
+        Arc::new(Self {
+            capacity_bytes: self.capacity_bytes,
+            semaphore: self.semaphore.clone(),
+            sub_budget_limit: sub_budget,
+        })
     }
 
     pub fn capacity(&self) -> u64 {
@@ -111,7 +115,9 @@ impl BytePermit {
         for (current, extra_permit) in [(&mut self.0, extra_permit.0), (&mut self.1, extra_permit.1)] {
             let Some(extra_permit) = extra_permit else { continue };
             match current {
-                Some(permit) if Arc::ptr_eq(permit.semaphore(), extra_permit.semaphore()) => permit.merge(extra_permit),
+                Some(permit) if Arc::ptr_eq(permit.semaphore(), extra_permit.semaphore()) => {
+                    permit.merge(extra_permit)
+                }
                 // There is no permit yet, or it belongs to a sub-budget that is no longer used.
                 other => *other = Some(extra_permit),
             }
@@ -146,7 +152,10 @@ mod tests {
         assert_eq!(budget.used_bytes(), 70);
         let mut half_permit = half_permit;
         let remaining_permit = half_permit.split(1000);
-        assert_eq!((half_permit.bytes(), remaining_permit.bytes(), BytePermit::default().split(5).bytes()), (0, 30, 0));
+        assert_eq!(
+            (half_permit.bytes(), remaining_permit.bytes(), BytePermit::default().split(5).bytes()),
+            (0, 30, 0)
+        );
         half_permit.merge(second_permit);
         half_permit.merge(BytePermit::default());
         assert_eq!(half_permit.bytes(), 40);

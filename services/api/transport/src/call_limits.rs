@@ -153,7 +153,8 @@ mod tests {
             );
         }
         // A cursor of many partitions is larger than other small messages.
-        let group_methods = ["Heartbeat", "Commit", "CreateGroup", "ResetGroup"].map(|call| ("GroupService", call));
+        let group_methods =
+            ["Heartbeat", "Commit", "CreateGroup", "ResetGroup"].map(|call| ("GroupService", call));
         for (service, method) in
             group_methods.into_iter().chain([("QueueService", "PutQueue"), ("QueueService", "Settle")])
         {

@@ -399,7 +399,8 @@ mod tests {
         let mut client = TcpStream::connect(address).await.unwrap();
         let server_side = connections.next().await.unwrap().unwrap();
         client.write_all(&[7; 64 * 1024]).await.unwrap();
-        let mut server_side = server_side.negotiate_tls(&ServerTls::disabled(Audience::Clients)).await.unwrap();
+        let mut server_side =
+            server_side.negotiate_tls(&ServerTls::disabled(Audience::Clients)).await.unwrap();
         server_side.write_all(b"the last word").await.unwrap();
         server_side.shutdown().await.unwrap();
         drop(server_side);

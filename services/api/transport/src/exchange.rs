@@ -102,7 +102,8 @@ pub(crate) async fn serve_request<S>(
     };
     let (parts, body) = response.into_parts();
     let is_complete = body.is_end_stream();
-    let Ok(mut send_stream) = respond.send_response(http::Response::from_parts(parts, ()), is_complete) else {
+    let Ok(mut send_stream) = respond.send_response(http::Response::from_parts(parts, ()), is_complete)
+    else {
         return;
     };
     if is_complete {
@@ -132,7 +133,11 @@ pub(crate) async fn serve_request<S>(
 ///
 /// # Errors
 /// Fails if the body fails or the drain timeout expires.
-async fn send_body(send_stream: &mut SendStream<Bytes>, mut body: Body, reset: &ResetHandle) -> Result<(), Reason> {
+async fn send_body(
+    send_stream: &mut SendStream<Bytes>,
+    mut body: Body,
+    reset: &ResetHandle,
+) -> Result<(), Reason> {
     loop {
         let next_frame = poll_fn(|context| match send_stream.poll_reset(context) {
             Poll::Ready(_) => Poll::Ready(None),

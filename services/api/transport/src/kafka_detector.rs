@@ -29,7 +29,9 @@ impl KafkaClientDetector {
     pub fn warning_for(&self, connection: &Connection) -> Option<String> {
         let mut last_warning_at = self.last_warning_at.lock();
         // A Kafka request starts with a four-byte length, and the first request is short, so its first byte is zero.
-        if connection.first_byte() != Some(0) || last_warning_at.is_some_and(|logged_at| logged_at.elapsed() < MIN_WARNING_INTERVAL) {
+        if connection.first_byte() != Some(0)
+            || last_warning_at.is_some_and(|logged_at| logged_at.elapsed() < MIN_WARNING_INTERVAL)
+        {
             return None;
         }
         *last_warning_at = Some(Instant::now());

@@ -21,8 +21,12 @@ use crate::response_body::ResponseBody;
 use crate::response_stream::{chain_status, response_stream};
 
 const MAX_CONNECTION_AGE: Duration = Duration::from_millis(300);
-const HTTP_LIMITS: HttpLimits =
-    HttpLimits { flow_window_bytes: 1 << 20, max_frame_bytes: 16 * 1024, max_requests: 16, max_connection_age: MAX_CONNECTION_AGE };
+const HTTP_LIMITS: HttpLimits = HttpLimits {
+    flow_window_bytes: 1 << 20,
+    max_frame_bytes: 16 * 1024,
+    max_requests: 16,
+    max_connection_age: MAX_CONNECTION_AGE,
+};
 /// A credit message, the smallest message that clients send frequently.
 const CREDIT_MESSAGE: Bytes = Bytes::from_static(b"\0\0\0\0\x06\x12\x04\x08\x80\x80\x04");
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -81,7 +85,8 @@ impl ListenerFixture {
         let address = listener.local_addr().unwrap();
         let shutdown = CancellationToken::new();
         let incoming = accept(listener, "client", ConnectionSlots::new(10), Default::default());
-        let server = tokio::spawn(serve(incoming, tls, FnService(handler), HTTP_LIMITS, None, shutdown.clone()));
+        let server =
+            tokio::spawn(serve(incoming, tls, FnService(handler), HTTP_LIMITS, None, shutdown.clone()));
         // A connection that sends nothing must not block others.
         let _idle_client = TcpStream::connect(address).await.unwrap();
         let stream = connect(TcpStream::connect(address).await.unwrap()).await;
@@ -94,7 +99,10 @@ impl ListenerFixture {
 
     async fn request(&mut self, path: &str) -> Response<h2::RecvStream> {
         let (response, _) = self.client.send_request(request(path), true).unwrap();
-        tokio::time::timeout(TEST_TIMEOUT, response).await.expect("timed out waiting for the response").unwrap()
+        tokio::time::timeout(TEST_TIMEOUT, response)
+            .await
+            .expect("timed out waiting for the response")
+            .unwrap()
     }
 }
 
@@ -142,14 +150,21 @@ async fn many_queued_tiny_messages_do_not_close_connection() {
             outgoing.send_data(CREDIT_MESSAGE, false).unwrap();
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, send(messages_per_window)).await.expect("timed out filling the window");
+    tokio::time::timeout(TEST_TIMEOUT, send(messages_per_window))
+        .await
+        .expect("timed out filling the window");
     assert_eq!(fixture.request("/other").await.status(), 200);
     release.send(true).unwrap();
     tokio::time::timeout(TEST_TIMEOUT, send(messages_per_window)).await.expect("the window did not reopen");
     outgoing.send_data(Bytes::new(), true).unwrap();
-    let response =
-        tokio::time::timeout(TEST_TIMEOUT, response).await.expect("timed out waiting for the response").unwrap();
-    assert_eq!(response.headers()["bytes"], HeaderValue::from(2 * messages_per_window * CREDIT_MESSAGE.len()));
+    let response = tokio::time::timeout(TEST_TIMEOUT, response)
+        .await
+        .expect("timed out waiting for the response")
+        .unwrap();
+    assert_eq!(
+        response.headers()["bytes"],
+        HeaderValue::from(2 * messages_per_window * CREDIT_MESSAGE.len())
+    );
 }
 
 /// An infinite response body. Each chunk holds a sender, so the test can tell when all are dropped.
@@ -203,7 +218,11 @@ async fn reset_frees_unread_response_and_spares_other_calls() {
     assert_eq!(fixture.request("/other").await.status(), 200);
     assert!(all_dropped.try_recv().is_err_and(|error| error == mpsc::error::TryRecvError::Empty), "held");
     reset.reset_now();
-    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, all_dropped.recv()).await, Ok(None), "all of it is given back");
+    assert_eq!(
+        tokio::time::timeout(TEST_TIMEOUT, all_dropped.recv()).await,
+        Ok(None),
+        "all of it is given back"
+    );
     assert_eq!(fixture.request("/other").await.status(), 200, "other calls continue");
     let error = loop {
         match response.data().await.expect("no end") {

@@ -57,7 +57,12 @@ pub struct MeteringLayer {
 impl MeteringLayer {
     /// Creates a layer that allows `limit` concurrent requests and charges their messages to `budget`.
     pub fn new(max_open_requests: usize, memory_budget: Arc<ByteBudget>, metrics: Arc<Metrics>) -> Self {
-        Self { max_open_requests, request_slots: Arc::new(Semaphore::new(max_open_requests)), memory_budget, metrics }
+        Self {
+            max_open_requests,
+            request_slots: Arc::new(Semaphore::new(max_open_requests)),
+            memory_budget,
+            metrics,
+        }
     }
 
     /// Acquires a slot for one request.
@@ -125,8 +130,13 @@ where
         parts.extensions.insert(request_messages.clone());
         let unsent_guard = parts.extensions.remove::<UnsentResponseGuard>();
         let (budget, metrics) = (self.limits.memory_budget.clone(), self.limits.metrics.clone());
-        let body =
-            RequestBody::new(body, CallKind::from_path(parts.uri.path()), budget, metrics.clone(), request_messages);
+        let body = RequestBody::new(
+            body,
+            CallKind::from_path(parts.uri.path()),
+            budget,
+            metrics.clone(),
+            request_messages,
+        );
         let response = self.inner.call(http::Request::from_parts(parts, TonicBody::new(body)));
         Box::pin(async move {
             let mut response = match timeout {
@@ -144,7 +154,8 @@ where
             let (messages, memory) = (extensions.remove(), extensions.remove());
             // The response body owns the request slot, so that it is released only when HTTP/2 has sent the whole
             // response.
-            Ok(response.map(|body| TonicBody::new(ResponseBody::new(body, messages, memory, (slot, unsent_guard)))))
+            Ok(response
+                .map(|body| TonicBody::new(ResponseBody::new(body, messages, memory, (slot, unsent_guard)))))
         })
     }
 }

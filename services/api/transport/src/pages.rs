@@ -28,7 +28,8 @@ impl PageBudget {
         if self.is_full() || row_bytes > self.remaining_bytes && self.remaining_bytes < MAX_PAGE_BYTES {
             return false;
         }
-        (self.remaining_rows, self.remaining_bytes) = (self.remaining_rows - 1, self.remaining_bytes.saturating_sub(row_bytes));
+        (self.remaining_rows, self.remaining_bytes) =
+            (self.remaining_rows - 1, self.remaining_bytes.saturating_sub(row_bytes));
         true
     }
 }

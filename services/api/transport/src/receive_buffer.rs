@@ -124,8 +124,12 @@ pub(crate) struct ReceiveBuffers(Mutex<Vec<Weak<Mutex<ReceiveBuffer>>>>);
 impl ReceiveBuffers {
     /// Registers a new request and returns its body.
     pub fn register_request(&self, stream: RecvStream) -> BufferedBody {
-        let buffer =
-            ReceiveBuffer { stream, queue: ByteQueue::default(), end_result: None, waker: Waker::noop().clone() };
+        let buffer = ReceiveBuffer {
+            stream,
+            queue: ByteQueue::default(),
+            end_result: None,
+            waker: Waker::noop().clone(),
+        };
         let buffer = Arc::new(Mutex::new(buffer));
         self.0.lock().push(Arc::downgrade(&buffer));
         BufferedBody(buffer)
@@ -168,7 +172,8 @@ impl Body for BufferedBody {
 
     fn is_end_stream(&self) -> bool {
         let buffer = self.0.lock();
-        buffer.queue.total_bytes == 0 && (matches!(buffer.end_result, Some(Ok(()))) || buffer.stream.is_end_stream())
+        buffer.queue.total_bytes == 0
+            && (matches!(buffer.end_result, Some(Ok(()))) || buffer.stream.is_end_stream())
     }
 }
 
@@ -191,7 +196,8 @@ mod tests {
         assert_eq!(popped_chunks.len(), 9, "{:?}", popped_chunks.iter().map(Bytes::len).collect::<Vec<_>>());
 
         (0..100_000).for_each(|_| queue.push(Bytes::from_static(b"credit")));
-        let memory_bytes: usize = queue.chunks.iter().map(Bytes::len).sum::<usize>() + queue.coalesced_tail.capacity();
+        let memory_bytes: usize =
+            queue.chunks.iter().map(Bytes::len).sum::<usize>() + queue.coalesced_tail.capacity();
         assert!(queue.chunks.len() < 40 && memory_bytes < 600_000 + 2 * MAX_COALESCED_BYTES);
         assert_eq!(queue.pop().map(|chunk| chunk.len()), Some(MAX_COALESCED_BYTES / 6 * 6));
         queue.push(Bytes::new());

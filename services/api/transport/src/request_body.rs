@@ -360,11 +360,18 @@ mod tests {
             let chunks = || stream.chunks(chunk_len).map(<[u8]>::to_vec);
             let mut batches = body(CallKind::PublishBatches, &budget, chunks(), true);
             for size in sizes {
-                assert_eq!(expect_data(poll(&mut batches)), PLACEHOLDER_MESSAGE.as_slice(), "cut by {chunk_len}");
+                assert_eq!(
+                    expect_data(poll(&mut batches)),
+                    PLACEHOLDER_MESSAGE.as_slice(),
+                    "cut by {chunk_len}"
+                );
                 let RequestMessage { bytes, permit } = batches.complete_messages.pop_message().unwrap();
                 assert_eq!(bytes, framed_message(size)[GRPC_PREFIX_BYTES..], "cut by {chunk_len}");
                 assert_eq!(permit.bytes(), size as u64 + BATCH_OVERHEAD_BYTES);
-                assert!(batches.complete_messages.pop_message().is_err(), "each is passed on before the next is let in");
+                assert!(
+                    batches.complete_messages.pop_message().is_err(),
+                    "each is passed on before the next is let in"
+                );
                 assert!(batches.deadline.is_none());
             }
             assert!(matches!(poll(&mut batches), Poll::Ready(None)) && batches.is_end_stream());
@@ -410,7 +417,8 @@ mod tests {
         assert_eq!(expect_data(next_frame(&mut body).await), PLACEHOLDER_MESSAGE.as_slice());
         // A third message that gets no permit is rejected after a timeout.
         let _second = body.complete_messages.pop_message().unwrap();
-        let mut third_body = super::tests::body(CallKind::PublishBatches, &budget, [framed_message(6_000)], false);
+        let mut third_body =
+            super::tests::body(CallKind::PublishBatches, &budget, [framed_message(6_000)], false);
         assert_eq!(expect_error_reason(next_frame(&mut third_body).await), Reason::Overloaded);
     }
 
@@ -436,8 +444,13 @@ mod tests {
         assert_eq!(expect_data(next_frame(&mut stream).await), PLACEHOLDER_MESSAGE.as_slice());
         tokio::time::sleep(10 * MESSAGE_RECEIVE_TIMEOUT).await;
         assert!(poll(&mut stream).is_pending());
-        let mut two_message_body = body(CallKind::Publish, &budget, [framed_message(1), framed_message(1)], true);
+        let mut two_message_body =
+            body(CallKind::Publish, &budget, [framed_message(1), framed_message(1)], true);
         assert_eq!(expect_data(poll(&mut two_message_body)), PLACEHOLDER_MESSAGE.as_slice());
-        assert_eq!(expect_error_reason(poll(&mut two_message_body)), Reason::InvalidArgument, "a second message");
+        assert_eq!(
+            expect_error_reason(poll(&mut two_message_body)),
+            Reason::InvalidArgument,
+            "a second message"
+        );
     }
 }

@@ -199,7 +199,8 @@ mod tests {
         let budget = ByteBudget::new(1 << 20);
         let slots = Arc::new(Semaphore::new(1));
         for bypass_tonic in [false, true] {
-            let (inner, messages) = if bypass_tonic { (vec![], sample_chunks()) } else { (sample_chunks(), vec![]) };
+            let (inner, messages) =
+                if bypass_tonic { (vec![], sample_chunks()) } else { (sample_chunks(), vec![]) };
             let messages: Vec<FramedMessages> = messages
                 .into_iter()
                 .map(|chunk| {
@@ -220,7 +221,8 @@ mod tests {
                 received_bytes += output.len();
                 if bypass_tonic {
                     assert!(
-                        budget.used_bytes() <= total_bytes.saturating_sub(received_bytes as u64) + 5 * MAX_CHUNK_BYTES as u64
+                        budget.used_bytes()
+                            <= total_bytes.saturating_sub(received_bytes as u64) + 5 * MAX_CHUNK_BYTES as u64
                     );
                 }
                 outputs.push(output);

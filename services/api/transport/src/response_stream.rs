@@ -48,7 +48,9 @@ pub fn response_stream<T: Send + 'static>(
 ) -> (ResponseStream<T>, ReceiverStream<T>, FinalStatus) {
     let (sender, receiver) = mpsc::channel(capacity);
     let (status_tx, final_status) = oneshot::channel();
-    let final_status = futures::stream::once(final_status).filter_map(|final_status| std::future::ready(final_status.ok())).boxed();
+    let final_status = futures::stream::once(final_status)
+        .filter_map(|final_status| std::future::ready(final_status.ok()))
+        .boxed();
     (
         ResponseStream { sender, status_tx, _drain_guard: DrainGuard { reset, drain_timeout } },
         ReceiverStream::new(receiver),

@@ -60,7 +60,11 @@ impl TenantUsage {
         if !subject.covers(self.meter, &self.region, card) {
             return 0;
         }
-        saturating_sum(self.daily_quantities[subject.first_day.index_in_month()..=subject.last_day.index_in_month()].iter().copied())
+        saturating_sum(
+            self.daily_quantities[subject.first_day.index_in_month()..=subject.last_day.index_in_month()]
+                .iter()
+                .copied(),
+        )
     }
 }
 
@@ -92,8 +96,11 @@ pub(crate) fn line_index(invoice: &v1::Invoice, line: u32) -> Result<usize, ApiE
 impl<'a> Account<'a> {
     fn from_history(ledger: &'a Ledger, history: &'a OrganisationHistory) -> Self {
         let organisation_id = history.newest_version().id;
-        let org_invoices =
-            ledger.facts().invoices_of(organisation_id).iter().filter(|invoice| invoice.kind() == Kind::Invoice);
+        let org_invoices = ledger
+            .facts()
+            .invoices_of(organisation_id)
+            .iter()
+            .filter(|invoice| invoice.kind() == Kind::Invoice);
         let invoices: BTreeMap<Month, _> = org_invoices
             .filter_map(|sealed| Some((parse_field(&sealed.month).ok()?, sealed.as_ref())))
             .collect();
@@ -127,7 +134,8 @@ impl<'a> Account<'a> {
         if newest_account.first_month <= month {
             return Ok(newest_account);
         }
-        let same_name = ledger.facts().organisations().filter(|history| history.newest_version().name == name);
+        let same_name =
+            ledger.facts().organisations().filter(|history| history.newest_version().name == name);
         Ok(same_name
             .map(|history| Self::from_history(ledger, history))
             .filter(|account| account.existed_in(month))
@@ -161,7 +169,8 @@ impl<'a> Account<'a> {
     }
 
     pub(crate) fn existed_in(&self, month: Month) -> bool {
-        self.first_month <= month && self.history.deleted_at().is_none_or(|deleted_at| month <= Month::of(deleted_at))
+        self.first_month <= month
+            && self.history.deleted_at().is_none_or(|deleted_at| month <= Month::of(deleted_at))
     }
 
     /// Checks that the organisation can have an invoice for `month`.
@@ -179,8 +188,10 @@ impl<'a> Account<'a> {
             )));
         }
         let watermarks = self.ledger.facts().regions().map(|(region, _)| self.ledger.watermark(region));
-        let latest_known_time =
-            watermarks.chain(self.history.versions().last().map(|(event_time, _)| *event_time)).max().unwrap_or_default();
+        let latest_known_time = watermarks
+            .chain(self.history.versions().last().map(|(event_time, _)| *event_time))
+            .max()
+            .unwrap_or_default();
         if month.start().0 > latest_known_time.0.saturating_add(MAX_DRAFT_AHEAD_MS) {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
@@ -219,7 +230,8 @@ impl<'a> Account<'a> {
         let first_version = versions.iter().rposition(|(at, _)| *at <= month.start()).unwrap_or(0);
         let versions_end = versions.iter().rposition(|(at, _)| *at < month.end()).map_or(0, |last| last + 1);
         let card_of_version = |at: usize| {
-            Some((versions[at].1.rate_card.as_str(), at < versions_end)).filter(|(card_of_version, _)| !card_of_version.is_empty())
+            Some((versions[at].1.rate_card.as_str(), at < versions_end))
+                .filter(|(card_of_version, _)| !card_of_version.is_empty())
         };
         (first_version..versions_end).rev().chain(versions_end..versions.len()).find_map(card_of_version)
     }
@@ -282,7 +294,9 @@ impl<'a> Account<'a> {
     pub(crate) fn tenant_usage(&self, tenant: TenantId, month: Month) -> impl Iterator<Item = TenantUsage> {
         let mut rows = self.ledger.daily_usage(tenant, month);
         for day in month.days() {
-            if rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0) && !self.owns_tenant_on(tenant, day) {
+            if rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0)
+                && !self.owns_tenant_on(tenant, day)
+            {
                 rows.iter_mut().for_each(|row| row.daily_quantities[day.index_in_month()] = 0);
             }
         }
@@ -334,7 +348,9 @@ fn load_prices<'a>(name: &str, version: Option<&'a CardVersion>) -> Result<RateC
     let version =
         version.ok_or_else(|| not_found(format!("rate card {name:?} was not found in system/usage")))?;
     match &version.card {
-        Ok(card) => Ok(RateCardPrices { name: &version.catalog_row.name, version: version.catalog_row.version, card }),
+        Ok(card) => {
+            Ok(RateCardPrices { name: &version.catalog_row.name, version: version.catalog_row.version, card })
+        }
         Err(error) => {
             Err(ApiError::new(Reason::BadRateCard, format!("cannot read rate card {name}: {error}")))
         }

@@ -34,16 +34,22 @@ impl MonthBalances {
             lines_by_month.entry((line.subject.month(), *currency)).or_default().push(line);
         }
         for ((month, currency), lines) in lines_by_month {
-            let excess_refund = -(self.net_billed(month, currency) + lines.iter().map(|line| line.amount()).sum());
+            let excess_refund =
+                -(self.net_billed(month, currency) + lines.iter().map(|line| line.amount()).sum());
             if excess_refund <= Amount::ZERO {
                 continue;
             }
-            let refund_weights =
-                lines.iter().flat_map(|line| line.tenant_shares.values()).map(|share| (-share.amount).weight());
+            let refund_weights = lines
+                .iter()
+                .flat_map(|line| line.tenant_shares.values())
+                .map(|share| (-share.amount).weight());
             let mut excess_parts = split(excess_refund, &Vec::from_iter(refund_weights)).into_iter();
             for line in lines {
                 let uncapped_amount = line.amount();
-                line.tenant_shares.values_mut().zip(&mut excess_parts).for_each(|(share, part)| share.amount += part);
+                line.tenant_shares
+                    .values_mut()
+                    .zip(&mut excess_parts)
+                    .for_each(|(share, part)| share.amount += part);
                 line.tenant_shares.retain(|_, share| *share != TenantShare::default());
                 if line.amount() != uncapped_amount {
                     let reduction = currency.format(line.amount() - uncapped_amount);

@@ -39,7 +39,8 @@ pub fn budget_status(
 
 fn highest_threshold_reached(budget: &v1::Budget, spent: &str) -> Option<u32> {
     let (amount, spent) = (parse_amount(&budget.amount).ok()?, parse_amount(spent).ok()?);
-    let thresholds = if budget.thresholds.is_empty() { &DEFAULT_ALERT_PERCENTAGES } else { &budget.thresholds[..] };
+    let thresholds =
+        if budget.thresholds.is_empty() { &DEFAULT_ALERT_PERCENTAGES } else { &budget.thresholds[..] };
     let is_reached = |threshold: &u32| {
         let threshold_amount = amount.checked_mul(Decimal::new((*threshold).into(), 2));
         threshold_amount.is_some_and(|threshold_amount| spent >= threshold_amount)
@@ -54,14 +55,22 @@ fn spend_and_forecast(
     now: Timestamp,
 ) -> Result<(Currency, Amount, Option<Amount>), ApiError> {
     let (account, month) = (Account::new(ledger, organisation_id)?, Month::of(now));
-    let (prices, carry_over) = (account.billed_prices(month)?, PriorMonths::compute_before(&account, month)?.carry_over);
+    let (prices, carry_over) =
+        (account.billed_prices(month)?, PriorMonths::compute_before(&account, month)?.carry_over);
     let mut credit_note_lines = Vec::new();
     for note in account.credit_notes().filter(|note| note.month == month.to_string()) {
-        credit_note_lines.extend(Line::parse_all(note)?.into_iter().filter(|line| line.subject.month() == month));
+        credit_note_lines
+            .extend(Line::parse_all(note)?.into_iter().filter(|line| line.subject.month() == month));
     }
     let cost_of = |usage: &[TenantUsage]| {
-        let lines = month::rate_lines(prices.card, month, usage, account.billing_terms(month), &mut carry_over.clone())
-            .map_err(|error| account.rating_error(&prices, &error))?;
+        let lines = month::rate_lines(
+            prices.card,
+            month,
+            usage,
+            account.billing_terms(month),
+            &mut carry_over.clone(),
+        )
+        .map_err(|error| account.rating_error(&prices, &error))?;
         let matches_labels = |tenant| {
             budget.labels.is_empty() || {
                 let labels = account.invoice_tenant(tenant).labels;
@@ -88,7 +97,8 @@ fn spend_and_forecast(
         for day in &remaining_days {
             let projected_quantity =
                 scaled(total_to_date, (day.end().0 - now.max(day.start()).0).into(), elapsed_ms.into());
-            entry.daily_quantities[day.index_in_month()] = entry.daily_quantities[day.index_in_month()].saturating_add(projected_quantity);
+            entry.daily_quantities[day.index_in_month()] =
+                entry.daily_quantities[day.index_in_month()].saturating_add(projected_quantity);
         }
     }
     Ok((prices.card.currency(), spent, Some(cost_of(&usage).unwrap_or(spent))))

@@ -107,7 +107,8 @@ pub fn cost_report(
             } else {
                 format!("no organisation or tenant has the label {key:?}")
             };
-            let message = format!("{problem}; group cost by one of {GROUP_BY_DIMENSIONS}, or by a label: {labels}");
+            let message =
+                format!("{problem}; group cost by one of {GROUP_BY_DIMENSIONS}, or by a label: {labels}");
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
     }
@@ -141,7 +142,9 @@ pub fn cost_report(
 /// invoice bills it.
 fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
     let (name, mut notes) = (account.name(), Vec::new());
-    let Some(last_billed) = account.last_billed_month().filter(|last_billed| month <= *last_billed) else { return notes };
+    let Some(last_billed) = account.last_billed_month().filter(|last_billed| month <= *last_billed) else {
+        return notes;
+    };
     let mut add_note = |currency: Currency, amount: Amount, billing_note: &str| {
         if amount != Amount::ZERO {
             let amount = currency.format(amount);
@@ -151,16 +154,24 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
         }
     };
     for later_invoice in account.invoices().filter(|invoice| invoice.month > month.to_string()) {
-        let (Ok(currency), Ok(lines)) = (parse_field(&later_invoice.currency), Line::parse_all(later_invoice)) else {
+        let (Ok(currency), Ok(lines)) =
+            (parse_field(&later_invoice.currency), Line::parse_all(later_invoice))
+        else {
             continue;
         };
         let amount = lines.iter().filter(|line| line.subject.month() == month).map(Line::amount).sum();
-        add_note(currency, amount, &format!("is billed on {} for {}", later_invoice.number, later_invoice.month));
+        add_note(
+            currency,
+            amount,
+            &format!("is billed on {} for {}", later_invoice.number, later_invoice.month),
+        );
     }
     let billing_note =
         if account.is_deleted() { "will never be billed" } else { "will be billed on the next invoice" };
     match prior_months::unbilled_amounts(account, last_billed.next(), |owed_month| owed_month == month) {
-        Ok(owed_amounts) => owed_amounts.into_iter().for_each(|(currency, amount)| add_note(currency, amount, billing_note)),
+        Ok(owed_amounts) => {
+            owed_amounts.into_iter().for_each(|(currency, amount)| add_note(currency, amount, billing_note))
+        }
         Err(error) => notes
             .push(format!("{name}: cannot price the late usage for sealed month {month}: {}", error.message)),
     }
@@ -193,7 +204,8 @@ fn add_invoice(
     let tenants: BTreeMap<u32, _> = document.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
     for Line { subject, tenant_shares, .. } in lines {
         // An adjustment for an earlier month cannot be attributed to a day of this month.
-        let is_split_by_usage = subject.meter().is_some() && (group_by != GroupBy::Day || subject.month() == month);
+        let is_split_by_usage =
+            subject.meter().is_some() && (group_by != GroupBy::Day || subject.month() == month);
         let prices = account.billed_prices(subject.month()).ok().filter(|_| is_split_by_usage);
         for (id, share) in tenant_shares {
             let tenant = tenants.get(&id.0);
@@ -246,7 +258,8 @@ fn usage_weights(
         // Give no breakdown if the tenant had usage on days outside this organisation, because the monthly detail
         // would expose that usage.
         let daily_rows = account.ledger.daily_usage(tenant, month);
-        let has_usage = |day: &Day| daily_rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0);
+        let has_usage =
+            |day: &Day| daily_rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0);
         if month.days().filter(has_usage).any(|day| !account.owns_tenant_on(tenant, day)) {
             return weights;
         }
@@ -267,7 +280,9 @@ fn usage_weights(
             .tenant_usage(tenant, subject.month())
             .filter(|entry| subject.covers(entry.meter, &entry.region, card))
         {
-            for (day, quantity) in entry.days_with_usage().filter(|(day, _)| subject.contains(*day) && *day <= last_day) {
+            for (day, quantity) in
+                entry.days_with_usage().filter(|(day, _)| subject.contains(*day) && *day <= last_day)
+            {
                 add(if group_by == GroupBy::Day { day.to_string() } else { entry.region.clone() }, quantity);
             }
         }

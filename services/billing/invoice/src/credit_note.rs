@@ -46,8 +46,9 @@ pub fn credit_note(
     }
     let matches_request = |note: &&&v1::Invoice| {
         (&note.reason, note.corrects_line) == (&request.reason, request.line)
-            && requested_amount
-                .map_or(max_credit == Amount::ZERO, |requested_amount| note.total == currency.format(-requested_amount))
+            && requested_amount.map_or(max_credit == Amount::ZERO, |requested_amount| {
+                note.total == currency.format(-requested_amount)
+            })
     };
     if let Some(note) = balance.credit_notes.iter().rev().find(matches_request) {
         return Ok((*note).clone());
@@ -96,9 +97,16 @@ impl<'a> InvoiceBalance<'a> {
             )));
         }
         let account = Account::new(ledger, invoice.organisation_id)?;
-        let credit_notes: Vec<_> = account.credit_notes().filter(|note| note.corrects == invoice.number).collect();
+        let credit_notes: Vec<_> =
+            account.credit_notes().filter(|note| note.corrects == invoice.number).collect();
         let (currency, lines) = (parse_field(&invoice.currency)?, remaining_lines(&account, invoice)?);
-        Ok(Self { invoice, credit_notes, currency, remaining_lines: lines, month_balances: MonthBalances::for_account(&account)? })
+        Ok(Self {
+            invoice,
+            credit_notes,
+            currency,
+            remaining_lines: lines,
+            month_balances: MonthBalances::for_account(&account)?,
+        })
     }
 
     /// Returns, for each billed month, the most that can be credited and the indexes of the creditable lines. A
@@ -111,7 +119,8 @@ impl<'a> InvoiceBalance<'a> {
             }
         }
         let with_limit = |(month, indexes): (Month, Vec<usize>)| {
-            let billed_amount: Amount = indexes.iter().map(|index| self.remaining_lines[*index].amount()).sum();
+            let billed_amount: Amount =
+                indexes.iter().map(|index| self.remaining_lines[*index].amount()).sum();
             (billed_amount.min(self.month_balances.net_billed(month, self.currency)), indexes)
         };
         months.into_iter().map(with_limit).collect()
@@ -119,10 +128,13 @@ impl<'a> InvoiceBalance<'a> {
 
     /// Splits the requested amount across the invoice's lines.
     fn allocate(&self, line_number: u32, requested_amount: Amount) -> Vec<Amount> {
-        let (sources, mut parts) = (self.creditable_lines(line_number), vec![Amount::ZERO; self.remaining_lines.len()]);
-        let month_parts = split(-requested_amount, &Vec::from_iter(sources.iter().map(|(limit, _)| limit.weight())));
+        let (sources, mut parts) =
+            (self.creditable_lines(line_number), vec![Amount::ZERO; self.remaining_lines.len()]);
+        let month_parts =
+            split(-requested_amount, &Vec::from_iter(sources.iter().map(|(limit, _)| limit.weight())));
         for ((_, indexes), part) in sources.into_iter().zip(month_parts) {
-            let weights = Vec::from_iter(indexes.iter().map(|index| self.remaining_lines[*index].amount().weight()));
+            let weights =
+                Vec::from_iter(indexes.iter().map(|index| self.remaining_lines[*index].amount().weight()));
             indexes.into_iter().zip(split(part, &weights)).for_each(|(index, part)| parts[index] = part);
         }
         parts
@@ -135,7 +147,9 @@ impl<'a> InvoiceBalance<'a> {
             .iter()
             .for_each(|entry| *months.entry(entry.subject.month()).or_default() += entry.amount());
         requested_amount == months.values().copied().sum()
-            && months.into_iter().all(|(month, billed)| billed <= self.month_balances.net_billed(month, self.currency))
+            && months
+                .into_iter()
+                .all(|(month, billed)| billed <= self.month_balances.net_billed(month, self.currency))
     }
 
     /// Returns the amount that can still be credited on an invoice line, or on the whole invoice if `line_number` is 0.
@@ -145,7 +159,8 @@ impl<'a> InvoiceBalance<'a> {
         if line_number > 0 {
             account::line_index(self.invoice, line_number)?;
         }
-        let max_credit = invoice_total.min(self.creditable_lines(line_number).into_iter().map(|(limit, _)| limit).sum());
+        let max_credit =
+            invoice_total.min(self.creditable_lines(line_number).into_iter().map(|(limit, _)| limit).sum());
         Ok(max_credit.max(Amount::ZERO))
     }
 
@@ -157,8 +172,11 @@ impl<'a> InvoiceBalance<'a> {
         reason: &str,
     ) -> Result<v1::Invoice, ApiError> {
         let (invoice, currency, max_credit) = (self.invoice, self.currency, self.max_credit(line_number)?);
-        let target_description =
-            if line_number == 0 { invoice.number.clone() } else { format!("line {line_number} of {}", invoice.number) };
+        let target_description = if line_number == 0 {
+            invoice.number.clone()
+        } else {
+            format!("line {line_number} of {}", invoice.number)
+        };
         if max_credit == Amount::ZERO {
             return Err(invalid_argument(format!("{target_description} has no remaining amount to credit")));
         }
@@ -174,7 +192,9 @@ impl<'a> InvoiceBalance<'a> {
         // split would ignore negative shares.
         let is_full_credit = self.is_fully_credited_by(requested_amount);
         let mut lines = Vec::new();
-        for ((remaining_line, billed_line), part) in self.remaining_lines.iter().zip(&invoice.lines).zip(parts) {
+        for ((remaining_line, billed_line), part) in
+            self.remaining_lines.iter().zip(&invoice.lines).zip(parts)
+        {
             let owed_amounts = remaining_line.tenant_shares.values().map(|share| share.amount);
             let parts = if is_full_credit || (part != Amount::ZERO && part == -remaining_line.amount()) {
                 owed_amounts.map(|amount| -amount).collect()
@@ -193,7 +213,9 @@ impl<'a> InvoiceBalance<'a> {
                     currency.format(remaining_line.amount()),
                     billed_line.number
                 )],
-                tenant_shares: shares.map(|(tenant, amount)| (*tenant, TenantShare { raw_quantity: 0, amount })).collect(),
+                tenant_shares: shares
+                    .map(|(tenant, amount)| (*tenant, TenantShare { raw_quantity: 0, amount }))
+                    .collect(),
             };
             let wire_line = v1::InvoiceLine {
                 description: format!("Correction: {}", billed_line.description),

@@ -41,8 +41,9 @@ fn compute_draft(account: &Account, month: Month, is_final: bool) -> Result<v1::
     };
     let prices = account.prices(month)?;
     let (currency, mut prior) = (prices.card.currency(), PriorMonths::compute_before(account, month)?);
-    let month_lines = month::rate_lines(prices.card, month, &account.usage(month), terms, &mut prior.carry_over)
-        .map_err(|error| account.rating_error(&prices, &error))?;
+    let month_lines =
+        month::rate_lines(prices.card, month, &account.usage(month), terms, &mut prior.carry_over)
+            .map_err(|error| account.rating_error(&prices, &error))?;
     let month_lines = month_lines.into_iter().map(|line| (line.subject.kind(), line));
     let lines =
         month_lines.chain(prior.take_adjustments(currency).into_iter().map(|line| (Kind::Adjustment, line)));
@@ -96,7 +97,8 @@ fn check_month_open(account: &Account, month: Month) -> Result<(), ApiError> {
 pub fn check_sealable(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<(), ApiError> {
     let account = Account::new(ledger, organisation_id)?;
     check_month_open(&account, month)?;
-    let Some((earlier_month, rating_error)) = PriorMonths::compute_before(&account, month)?.open_months.into_iter().next()
+    let Some((earlier_month, rating_error)) =
+        PriorMonths::compute_before(&account, month)?.open_months.into_iter().next()
     else {
         return Ok(());
     };
@@ -168,7 +170,8 @@ pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Mon
     while month <= last_month && account.check_billable(month).is_ok() && account.prices(month).is_ok() {
         let has_cost = |invoice: v1::Invoice| {
             let lines = Line::parse_all(&invoice).unwrap_or_default();
-            let due_lines = lines.iter().filter(|line| month <= current_month || line.subject.month() < month);
+            let due_lines =
+                lines.iter().filter(|line| month <= current_month || line.subject.month() < month);
             due_lines.map(|line| line.amount()).sum::<Amount>() != Amount::ZERO
         };
         if draft_for_account(&account, month).map_or(true, has_cost) {
@@ -184,8 +187,10 @@ fn describe_unbilled_commitment(account: &Account, month: Month) -> Option<Strin
     if account.billing_terms(month) != Terms::All {
         return None;
     }
-    let (card, carry_over) =
-        (account.billed_prices(month).ok()?.card, PriorMonths::compute_before(account, month).ok()?.carry_over);
+    let (card, carry_over) = (
+        account.billed_prices(month).ok()?.card,
+        PriorMonths::compute_before(account, month).ok()?.carry_over,
+    );
     let shortfall = |terms| {
         let lines =
             month::rate_lines(card, month, &account.usage(month), terms, &mut carry_over.clone()).ok()?;
@@ -202,7 +207,11 @@ fn describe_unbilled_commitment(account: &Account, month: Month) -> Option<Strin
 ///
 /// # Errors
 /// MONTH_OPEN, with the steps that bill the rest.
-pub fn check_fully_billed(ledger: &Ledger, organisation_id: u64, current_month: Month) -> Result<(), ApiError> {
+pub fn check_fully_billed(
+    ledger: &Ledger,
+    organisation_id: u64,
+    current_month: Month,
+) -> Result<(), ApiError> {
     let Ok(account) = Account::new(ledger, organisation_id) else { return Ok(()) };
     let name = account.name();
     if let Some(commitment) = describe_unbilled_commitment(&account, current_month) {

@@ -70,7 +70,11 @@ impl LineExplainer {
             earlier_invoice.currency == invoice.currency
                 && (subject.month().to_string()..invoice.month.clone()).contains(&earlier_invoice.month)
         };
-        let previous_cut = account.invoices().rev().find(has_billed_month).and_then(|earlier_invoice| earlier_invoice.cut.as_ref());
+        let previous_cut = account
+            .invoices()
+            .rev()
+            .find(has_billed_month)
+            .and_then(|earlier_invoice| earlier_invoice.cut.as_ref());
         let lane = |lane: &v1::UsageCutLane| {
             Some((meridian_wire::parse_origin(lane.origin.as_ref()).ok()?, Offset(lane.end)))
         };
@@ -79,7 +83,11 @@ impl LineExplainer {
             regions: ledger.facts().regions().filter(is_on_line).map(|(id, _)| id).collect(),
             days_by_tenant: line.tenant_shares.keys().map(covered_days).collect(),
             billed_end_offsets: previous_cut.iter().flat_map(|cut| &cut.lanes).filter_map(lane).collect(),
-            unexplained_quantities: line.tenant_shares.iter().map(|(tenant, share)| (*tenant, share.raw_quantity)).collect(),
+            unexplained_quantities: line
+                .tenant_shares
+                .iter()
+                .map(|(tenant, share)| (*tenant, share.raw_quantity))
+                .collect(),
             line: wire_line,
             page: Page::new(request.page_size, &request.page_token)?,
             page_entries: Vec::new(),

@@ -25,7 +25,8 @@ pub use cost::cost_report;
 pub use credit_note::credit_note;
 pub use document::{seal, summary};
 pub use draft::{
-    check_fully_billed, check_sealable, draft, final_draft, find_invoice, resolve_organisation_id, unbilled_months,
+    check_fully_billed, check_sealable, draft, final_draft, find_invoice, resolve_organisation_id,
+    unbilled_months,
 };
 pub use explain::LineExplainer;
 pub use files::{InvoiceFile, render};

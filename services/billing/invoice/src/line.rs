@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 
-use meridian_rating::{Amount, Card, Currency, Day, ChargeItem, Meter, Month, Unit};
+use meridian_rating::{Amount, Card, ChargeItem, Currency, Day, Meter, Month, Unit};
 use meridian_types::TenantId;
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, Reason, v1};
@@ -131,7 +131,8 @@ impl Line {
     pub(crate) fn add_shares(&mut self, other: &Self, sign: i128) {
         for (tenant, other_share) in &other.tenant_shares {
             let share = self.tenant_shares.entry(*tenant).or_default();
-            share.raw_quantity = share.raw_quantity.saturating_add(other_share.raw_quantity.saturating_mul(sign));
+            share.raw_quantity =
+                share.raw_quantity.saturating_add(other_share.raw_quantity.saturating_mul(sign));
             share.amount += Amount(other_share.amount.0 * sign);
         }
     }
@@ -147,7 +148,10 @@ impl Line {
         let subject = LineSubject::from_wire(line)?;
         let share = |share: &v1::InvoiceShare| {
             let raw_quantity = if share.counted.is_empty() { 0 } else { parse_field(&share.counted)? };
-            Ok((TenantId(share.tenant_id), TenantShare { raw_quantity, amount: amount(currency, &share.amount)? }))
+            Ok((
+                TenantId(share.tenant_id),
+                TenantShare { raw_quantity, amount: amount(currency, &share.amount)? },
+            ))
         };
         Ok(Self {
             unit: subject.meter().and_then(|meter| Unit::parse(meter, &line.unit)),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_rating::{
-    Amount, Card, CarryOver, Charge, Counted, ChargeItem, Month, MonthUsage, RateError, Terms, split,
+    Amount, Card, CarryOver, Charge, ChargeItem, Counted, Month, MonthUsage, RateError, Terms, split,
 };
 use meridian_types::TenantId;
 
@@ -21,7 +21,9 @@ pub(crate) fn rate_lines(
 ) -> Result<Vec<Line>, RateError> {
     let mut usage = MonthUsage::new(month);
     for entry in tenant_usage {
-        entry.days_with_usage().for_each(|(day, counted)| usage.add(entry.meter, &entry.region, day, counted));
+        entry
+            .days_with_usage()
+            .for_each(|(day, counted)| usage.add(entry.meter, &entry.region, day, counted));
     }
     let mut owed: BTreeMap<TenantId, Amount> = BTreeMap::new();
     let charge_to_line = |Charge { item, first_day, last_day, used: metered, amount, pricing_steps }| {
@@ -45,7 +47,10 @@ pub(crate) fn rate_lines(
         for ((tenant, weight), amount) in weights.into_iter().zip(tenant_amounts) {
             *owed.entry(tenant).or_default() += amount;
             if matches!(subject.item, ChargeItem::Usage(..)) {
-                tenant_shares.insert(tenant, TenantShare { raw_quantity: weight.try_into().unwrap_or(i128::MAX), amount });
+                tenant_shares.insert(
+                    tenant,
+                    TenantShare { raw_quantity: weight.try_into().unwrap_or(i128::MAX), amount },
+                );
             } else if amount != Amount::ZERO {
                 tenant_shares.insert(tenant, TenantShare { raw_quantity: 0, amount });
             }

@@ -2,7 +2,7 @@
 //!
 //! Credit notes are left out, as they are when rating within one cluster.
 
-use meridian_rating::{Currency, InvoicedTotals, InvoicedMonth, ChargeItem};
+use meridian_rating::{ChargeItem, Currency, InvoicedMonth, InvoicedTotals};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::line::{Line, amount, parse_field};
@@ -17,7 +17,8 @@ pub fn opening_balance<'a>(
     invoices: impl IntoIterator<Item = &'a v1::Invoice>,
 ) -> Result<Option<v1::OpeningBalance>, ApiError> {
     let previous_balance = organisation.opening_balance.clone().unwrap_or_default();
-    let (mut invoiced_sums, mut invoiced_through) = (parse_balance(&previous_balance)?, previous_balance.invoiced_through);
+    let (mut invoiced_sums, mut invoiced_through) =
+        (parse_balance(&previous_balance)?, previous_balance.invoiced_through);
     for invoice in invoices.into_iter().filter(|invoice| invoice.kind() == v1::invoice::Kind::Invoice) {
         invoiced_through = invoiced_through.max(invoice.month.clone());
         let currency: Currency = parse_field(&invoice.currency)?;
@@ -28,7 +29,9 @@ pub fn opening_balance<'a>(
                 ChargeItem::Minimum | ChargeItem::Commitment(_) => {
                     invoiced_sums.months.entry(month).or_default().shortfall += amount
                 }
-                ChargeItem::Credit(name) => *invoiced_sums.credits_used.entry((currency, name)).or_default() += -amount,
+                ChargeItem::Credit(name) => {
+                    *invoiced_sums.credits_used.entry((currency, name)).or_default() += -amount
+                }
             }
         }
     }
@@ -38,10 +41,8 @@ pub fn opening_balance<'a>(
         usage: currency.format(sum.usage),
         shortfall: currency.format(sum.shortfall),
     });
-    let credits = invoiced_sums.credits_used.into_iter().map(|((currency, name), used)| v1::OpeningBalanceCredit {
-        name,
-        currency: currency.to_string(),
-        used: currency.format(used),
+    let credits = invoiced_sums.credits_used.into_iter().map(|((currency, name), used)| {
+        v1::OpeningBalanceCredit { name, currency: currency.to_string(), used: currency.format(used) }
     });
     let (months, credits) = (months.collect(), credits.collect());
     let balance = v1::OpeningBalance { invoiced_through, months, credits, ..Default::default() };

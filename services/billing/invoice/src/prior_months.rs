@@ -69,7 +69,12 @@ impl PriorMonths {
         let (mut invoiced_lines, last_billed) = (billed_lines(account)?, account.last_billed_month());
         let mut month = account.first_month;
         while month < end_month && Some(month) <= last_billed {
-            prior.rerate_billed_month(account, month, end_month, invoiced_lines.remove(&month).unwrap_or_default())?;
+            prior.rerate_billed_month(
+                account,
+                month,
+                end_month,
+                invoiced_lines.remove(&month).unwrap_or_default(),
+            )?;
             month = month.next();
         }
         if prior.adjustments.iter().any(|(_, line)| line.amount() < Amount::ZERO) {
@@ -114,21 +119,24 @@ impl PriorMonths {
     ) -> Result<(), ApiError> {
         let tenant_usage = account.usage(month);
         // A month that was skipped had nothing to bill, so no minimum applies.
-        let terms = if account.invoice(month).is_some() { account.billing_terms(month) } else { Terms::UsageOnly };
+        let terms =
+            if account.invoice(month).is_some() { account.billing_terms(month) } else { Terms::UsageOnly };
         if terms == Terms::UsageOnly && tenant_usage.is_empty() && invoiced_lines.is_empty() {
             return Ok(());
         }
         // If the rate card version that billed the month has no price for a day that now has usage, try later
         // versions, because a version cannot be amended.
         let mut prices = account.billed_prices(month)?;
-        let mut rating_result = month::rate_lines(prices.card, month, &tenant_usage, terms, &mut self.carry_over);
+        let mut rating_result =
+            month::rate_lines(prices.card, month, &tenant_usage, terms, &mut self.carry_over);
         for later in [month, end_month] {
             if let Err(RateError::Uncovered { .. }) = rating_result
                 && let Ok(later) = account.prices(later)
                 && later.card.currency() == prices.card.currency()
             {
                 prices = later;
-                rating_result = month::rate_lines(prices.card, month, &tenant_usage, terms, &mut self.carry_over);
+                rating_result =
+                    month::rate_lines(prices.card, month, &tenant_usage, terms, &mut self.carry_over);
             }
         }
         let currency = prices.card.currency();

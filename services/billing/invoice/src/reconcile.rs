@@ -30,7 +30,8 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
     let (mut sums, differences) = (BTreeMap::new(), &mut response.differences);
     for account in Account::all(ledger).filter(|account| account.existed_in(month)) {
         let documents = account.invoice(month).into_iter().chain(account.credit_notes());
-        for modified_invoice in documents.filter(|entry| entry.month == month.to_string() && digest(entry) != entry.digest)
+        for modified_invoice in
+            documents.filter(|entry| entry.month == month.to_string() && digest(entry) != entry.digest)
         {
             let message = format!(
                 "{0} has changed since it was sealed; run `meridian invoice replay {0}` to see the differences",
@@ -49,16 +50,16 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
         differences.sort_by_key(|entry| !entry.alarm);
         differences.truncate(MAX_DIFFERENCES);
     }
-    response.sums.extend(sums.into_iter().map(|(meter, (logged_quantity, billed_quantity)): (Meter, LoggedAndBilled)| {
-        v1::ReconciledSum {
+    response.sums.extend(sums.into_iter().map(
+        |(meter, (logged_quantity, billed_quantity)): (Meter, LoggedAndBilled)| v1::ReconciledSum {
             check: CHECK_NAME.to_owned(),
             place: meter.to_string(),
             left_name: "log".to_owned(),
             left: logged_quantity.to_string(),
             right_name: "invoices".to_owned(),
             right: billed_quantity.to_string(),
-        }
-    }));
+        },
+    ));
 }
 
 fn compare_with_invoices(
@@ -67,14 +68,21 @@ fn compare_with_invoices(
     sums: &mut BTreeMap<Meter, LoggedAndBilled>,
     differences: &mut Vec<v1::UsageDifference>,
 ) -> Result<(), ApiError> {
-    let (usage_totals, last_billed) = (account.usage(month), account.last_billed_month().filter(|last_month| month <= *last_month));
+    let (usage_totals, last_billed) =
+        (account.usage(month), account.last_billed_month().filter(|last_month| month <= *last_month));
     let lines: Result<Vec<Line>, ApiError> = match last_billed {
-        Some(_) => prior_months::billed_lines(account)
-            .map(|mut lines_by_month| lines_by_month.remove(&month).unwrap_or_default().into_values().collect()),
+        Some(_) => prior_months::billed_lines(account).map(|mut lines_by_month| {
+            lines_by_month.remove(&month).unwrap_or_default().into_values().collect()
+        }),
         None if account.card_name(month).is_none() => return Ok(()),
         None => account.prices(month).and_then(|prices| {
-            let lines =
-                month::rate_lines(prices.card, month, &usage_totals, account.billing_terms(month), &mut CarryOver::default());
+            let lines = month::rate_lines(
+                prices.card,
+                month,
+                &usage_totals,
+                account.billing_terms(month),
+                &mut CarryOver::default(),
+            );
             lines.map_err(|error| account.rating_error(&prices, &error))
         }),
     };
@@ -84,7 +92,8 @@ fn compare_with_invoices(
             *sum = (sum.0.saturating_add(logged_quantity), sum.1.saturating_add(billed_quantity));
         }
     };
-    usage_totals.iter()
+    usage_totals
+        .iter()
         .for_each(|usage| add(usage.tenant, usage.meter, usage.total().try_into().unwrap_or(i128::MAX), 0));
     for line in lines? {
         let Some(meter) = line.subject.meter() else { continue };
@@ -102,7 +111,8 @@ fn compare_with_invoices(
         }
         Some(last_month) => {
             let next_currency = account.prices(last_month.next()).ok().map(|prices| prices.card.currency());
-            let mut due_adjustments = PriorMonths::compute_before(account, last_month.next())?.adjustments.into_iter();
+            let mut due_adjustments =
+                PriorMonths::compute_before(account, last_month.next())?.adjustments.into_iter();
             match due_adjustments
                 .find(|(currency, line)| line.subject.month() == month && Some(*currency) != next_currency)
             {
@@ -128,15 +138,19 @@ fn compare_with_invoices(
 }
 
 fn check_unowned_usage(ledger: &Ledger, tenant: TenantId, month: Month) -> Option<v1::UsageDifference> {
-    let unowned_days: Vec<_> = month.days().filter(|day| ledger.facts().billing_owner(tenant, *day).is_none()).collect();
+    let unowned_days: Vec<_> =
+        month.days().filter(|day| ledger.facts().billing_owner(tenant, *day).is_none()).collect();
     let mut usage_totals: BTreeMap<Meter, Counted> = BTreeMap::new();
     for row in if unowned_days.is_empty() { Vec::new() } else { ledger.daily_usage(tenant, month) } {
         let counted = usage_totals.entry(row.meter).or_default();
-        *counted = saturating_sum(unowned_days.iter().map(|day| row.daily_quantities[day.index_in_month()]).chain([*counted]));
+        *counted = saturating_sum(
+            unowned_days.iter().map(|day| row.daily_quantities[day.index_in_month()]).chain([*counted]),
+        );
     }
     usage_totals.retain(|_, counted| *counted > 0);
-    let summary =
-        listed(usage_totals.iter().map(|(meter, counted)| format!("{meter} {}", meter.format_human(*counted))));
+    let summary = listed(
+        usage_totals.iter().map(|(meter, counted)| format!("{meter} {}", meter.format_human(*counted))),
+    );
     let message = format!(
         "the tenant belonged to no organisation on some days of {month}, so this usage is not billed: {summary}"
     );

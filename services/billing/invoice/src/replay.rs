@@ -21,7 +21,8 @@ pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoice
     }
     match recompute(ledger, sealed_invoice) {
         Ok(recomputed_invoice) => {
-            let recomputed_invoice = seal(recomputed_invoice, Timestamp(sealed_invoice.sealed_at_ms), sealed_invoice.early);
+            let recomputed_invoice =
+                seal(recomputed_invoice, Timestamp(sealed_invoice.sealed_at_ms), sealed_invoice.early);
             response.differences.extend(describe_differences(sealed_invoice, &recomputed_invoice));
             if response.differences.is_empty() && recomputed_invoice.digest != sealed_invoice.digest {
                 response

@@ -8,7 +8,8 @@ use meridian_rating::{Counted, Day, Meter, Month};
 use meridian_types::{TenantId, Timestamp};
 
 use crate::events::{
-    Adjustment, AdjustmentReason, FramePosition, LedgerEvent, SealedUsage, UsageAdded, UsageSource, LedgerWatcher,
+    Adjustment, AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher, SealedUsage, UsageAdded,
+    UsageSource,
 };
 use crate::id_map::IdMap;
 use crate::posting::{Posting, merge_rows};
@@ -85,16 +86,24 @@ impl Accounts {
             quantity,
             reason,
         };
-        let reason =
-            timing.redated_reason.or((timing.window_start < self.sealed_through).then_some(timing.late_reason));
+        let reason = timing
+            .redated_reason
+            .or((timing.window_start < self.sealed_through).then_some(timing.late_reason));
         for (tenant, flow_totals) in merge_rows(flow_totals) {
             let sums = UsageSums { flows: flow_totals, ..UsageSums::default() };
             entry(&mut self.tenants.entry(tenant).or_default().daily_sums, day).add(&sums);
             let Some(reason) = reason else {
-                self.open_windows.entry(timing.window_start).or_default().entry(tenant).or_default().add(&sums);
+                self.open_windows
+                    .entry(timing.window_start)
+                    .or_default()
+                    .entry(tenant)
+                    .or_default()
+                    .add(&sums);
                 continue;
             };
-            for (meter, quantity) in Flow::METERS.into_iter().zip(flow_totals).filter(|(_, quantity)| *quantity > 0) {
+            for (meter, quantity) in
+                Flow::METERS.into_iter().zip(flow_totals).filter(|(_, quantity)| *quantity > 0)
+            {
                 self.record_adjustment(
                     adjustment(tenant, meter, timing.window_start, to_signed(quantity), reason),
                     watcher,
@@ -135,13 +144,18 @@ impl Accounts {
                     source,
                 })
             });
-            self.record_adjustment(adjustment(tenant, meter, window_start, quantity, timing.late_reason), watcher);
+            self.record_adjustment(
+                adjustment(tenant, meter, window_start, quantity, timing.late_reason),
+                watcher,
+            );
         }
     }
 
     fn change_levels(&mut self, tenant: TenantId, change_time: Timestamp, changes: [i128; 2]) {
-        let sums =
-            UsageSums { levels: changes.map(|change| LevelChanges::new(change, change_time)), ..UsageSums::default() };
+        let sums = UsageSums {
+            levels: changes.map(|change| LevelChanges::new(change, change_time)),
+            ..UsageSums::default()
+        };
         let account = self.tenants.entry(tenant).or_default();
         account.levels.iter_mut().zip(changes).for_each(|(level, change)| *level += change);
         entry(&mut account.daily_sums, Day::of(change_time)).add(&sums);
@@ -163,9 +177,15 @@ impl Accounts {
 
     /// Seals the windows that end by `through`, advancing by at most [`MAX_CLOCK_JUMP_MS`]. Returns whether any window
     /// was sealed.
-    pub fn seal(&mut self, frame: FramePosition, through: Timestamp, watcher: &mut LedgerWatcher<'_>) -> bool {
-        let through =
-            self.first_open_window().map_or(through, |span_start| through.min(add_ms(span_start, MAX_CLOCK_JUMP_MS)));
+    pub fn seal(
+        &mut self,
+        frame: FramePosition,
+        through: Timestamp,
+        watcher: &mut LedgerWatcher<'_>,
+    ) -> bool {
+        let through = self
+            .first_open_window()
+            .map_or(through, |span_start| through.min(add_ms(span_start, MAX_CLOCK_JUMP_MS)));
         let through = self.window_grid.unwrap_or_default().start_of(through);
         if through <= self.sealed_through {
             return false;
@@ -210,7 +230,10 @@ impl Accounts {
         if self.sealed_through.0 > 0 {
             return (!self.tenants.is_empty()).then_some(self.sealed_through);
         }
-        self.open_windows.keys().next().map(|first_time| self.window_grid.unwrap_or_default().start_of(*first_time))
+        self.open_windows
+            .keys()
+            .next()
+            .map(|first_time| self.window_grid.unwrap_or_default().start_of(*first_time))
     }
 
     /// Returns the time up to which storage and stream usage has accrued at `now`. Stored bytes and stream counts do
@@ -231,12 +254,13 @@ impl Accounts {
             levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net_change);
         }
         while span_start < end {
-            let span_end = match self.open_windows.range(span_start..).next().map(|(time, _)| windows.start_of(*time))
-            {
-                Some(next_active) if next_active == span_start => add_ms(span_start, windows.length_ms()),
-                next => Day::of(span_start).end().min(next.unwrap_or(end)),
-            };
-            let activity: Vec<_> = self.open_windows.range(span_start..span_end).map(|(_, tenants)| tenants).collect();
+            let span_end =
+                match self.open_windows.range(span_start..).next().map(|(time, _)| windows.start_of(*time)) {
+                    Some(next_active) if next_active == span_start => add_ms(span_start, windows.length_ms()),
+                    next => Day::of(span_start).end().min(next.unwrap_or(end)),
+                };
+            let activity: Vec<_> =
+                self.open_windows.range(span_start..span_end).map(|(_, tenants)| tenants).collect();
             let span_end = span_end.min(end);
             for (&tenant, levels) in &mut levels {
                 let mut sums = UsageSums::default();
@@ -266,7 +290,8 @@ impl Accounts {
         horizon: Timestamp,
     ) -> Option<[[Counted; 31]; 6]> {
         let account = self.tenants.get(&tenant)?;
-        let later_days = &account.daily_sums[account.daily_sums.partition_point(|(day, _)| day.month() < month)..];
+        let later_days =
+            &account.daily_sums[account.daily_sums.partition_point(|(day, _)| day.month() < month)..];
         let mut levels = account.levels;
         for (_, sums) in later_days {
             levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net_change);
@@ -283,7 +308,8 @@ impl Accounts {
     }
 
     pub fn stored_bytes(&self, tenant: TenantId) -> u64 {
-        let stored_level = self.tenants.get(&tenant).map_or(0, |account| account.levels[Level::Storage as usize]);
+        let stored_level =
+            self.tenants.get(&tenant).map_or(0, |account| account.levels[Level::Storage as usize]);
         u64::try_from(stored_level).unwrap_or(u64::MAX)
     }
 

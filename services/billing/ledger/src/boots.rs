@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use meridian_types::{Boot, NodeId, Timestamp};
 use meridian_wire::v1;
 
-use crate::differences::{ReconciliationCheck, Difference};
+use crate::differences::{Difference, ReconciliationCheck};
 use crate::time::{MINUTE_MS, add_ms, format_utc};
 
 /// How long a report may be missing before it counts as a difference.
@@ -111,7 +111,8 @@ impl BootTracker {
         reports.has_final_report |= report.last;
         // Clear `missed_seal` once no report is missing, so that an old gap cannot excuse a new difference.
         reports.missed_seal &= reports.gap.is_some();
-        reports.gap = reports.report_numbers.first_missing().map(|_| reports.gap.unwrap_or((now, after_restore)));
+        reports.gap =
+            reports.report_numbers.first_missing().map(|_| reports.gap.unwrap_or((now, after_restore)));
         Some(arrival)
     }
 
@@ -149,8 +150,10 @@ impl BootTracker {
     pub fn report_differences(&self, now: Timestamp, watermark: Timestamp, emit: &mut dyn FnMut(Difference)) {
         for (&(node, boot), reports) in &self.boots {
             let is_superseded = self.newest_boot(node).is_some_and(|newest| !std::ptr::eq(newest, reports));
-            let is_lost = !reports.has_final_report && (is_superseded || reports.reported_through < watermark);
-            if let (Some((missing_since, after_restore)), Some(first_missing)) = (reports.gap, reports.report_numbers.first_missing())
+            let is_lost =
+                !reports.has_final_report && (is_superseded || reports.reported_through < watermark);
+            if let (Some((missing_since, after_restore)), Some(first_missing)) =
+                (reports.gap, reports.report_numbers.first_missing())
                 && now >= add_ms(missing_since, MISSING_REPORT_GRACE_MS)
             {
                 let cause = if after_restore { "were lost in a restore" } else { "are missing" };

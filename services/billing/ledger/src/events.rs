@@ -87,7 +87,10 @@ impl UsageSource {
             Self::Lane { origin, partition, from, end } => {
                 let region = facts.region_label(origin.region);
                 let last_offset = end.0.saturating_sub(1);
-                format!("partition {partition} of {region}, offsets {} to {last_offset}", from.0.min(last_offset))
+                format!(
+                    "partition {partition} of {region}, offsets {} to {last_offset}",
+                    from.0.min(last_offset)
+                )
             }
             Self::Stored { seconds } => format!("stored for {seconds} s"),
             Self::Accruing { seconds } => format!("stored for {seconds} s, not sealed yet"),

@@ -188,7 +188,10 @@ impl Facts {
             Fact::OrganisationDeleted(id) => self.organisations.delete(fact_time, id),
             Fact::RateCard(catalog_row) => {
                 let card = Card::parse(&catalog_row.text).map(Arc::new);
-                self.rate_cards.entry(catalog_row.name.clone()).or_default().push(CardVersion { catalog_row, card });
+                self.rate_cards
+                    .entry(catalog_row.name.clone())
+                    .or_default()
+                    .push(CardVersion { catalog_row, card });
             }
             Fact::Invoice(invoice) => {
                 if let (v1::invoice::Kind::Invoice, Ok(month)) = (invoice.kind(), invoice.month.parse()) {

@@ -10,7 +10,7 @@
 use meridian_rating::Counted;
 use meridian_types::{StreamId, TenantId, Timestamp};
 
-use crate::differences::{ReconciliationCheck, Difference, Differences};
+use crate::differences::{Difference, Differences, ReconciliationCheck};
 use crate::time::{MINUTE_MS, add_ms};
 
 /// Minimum time between comparisons of gateway and log totals. It exceeds both the delay between a batch's commit and
@@ -113,7 +113,11 @@ impl GatewayCheck {
             .filter(|exemption| self.exempt_rounds[*exemption as usize] > 0)
             .collect();
         self.exempt_rounds = self.exempt_rounds.map(|rounds| rounds.saturating_sub(1));
-        Some(ComparisonRound { totals_taken_at: std::mem::replace(&mut self.last_round_at, now), exemptions, explained_bytes: [[0; 2]; 4] })
+        Some(ComparisonRound {
+            totals_taken_at: std::mem::replace(&mut self.last_round_at, now),
+            exemptions,
+            explained_bytes: [[0; 2]; 4],
+        })
     }
 }
 
@@ -132,9 +136,13 @@ impl ComparisonRound {
         balance: &mut IngressBalance,
         differences: &mut Differences,
     ) {
-        let IngressBalance { current_totals, previous_totals, allowances, predates_metering, is_queued } = balance;
-        let (discrepancy, max_masked_bytes, is_idle) =
-            (previous_totals.discrepancy(current_totals), current_totals.discrepancy(previous_totals), current_totals == previous_totals);
+        let IngressBalance { current_totals, previous_totals, allowances, predates_metering, is_queued } =
+            balance;
+        let (discrepancy, max_masked_bytes, is_idle) = (
+            previous_totals.discrepancy(current_totals),
+            current_totals.discrepancy(previous_totals),
+            current_totals == previous_totals,
+        );
         let mut unexplained_bytes = discrepancy;
         for (side, allowance) in allowances.iter_mut().enumerate() {
             if let Some(&exemption) =
@@ -192,7 +200,11 @@ impl ComparisonRound {
                     "{cause}: the log contains {excess} bytes that no gateway counted, and is missing \
                      {deficit} bytes that a gateway counted; billing follows the log"
                 );
-                differences.push(Difference::explained(ReconciliationCheck::Gateways, self.totals_taken_at, message));
+                differences.push(Difference::explained(
+                    ReconciliationCheck::Gateways,
+                    self.totals_taken_at,
+                    message,
+                ));
             }
         }
     }

@@ -50,8 +50,10 @@ impl LaneMarks {
     /// region never fetched.
     pub fn advance(&mut self, reading: &v1::LaneReading, read_at: Timestamp) -> (u64, u64) {
         let new_bytes = reading.bytes.saturating_sub(self.appended_bytes);
-        let unfetched_bytes =
-            reading.unfetched_to.min(reading.bytes).saturating_sub(reading.unfetched_from.max(self.appended_bytes));
+        let unfetched_bytes = reading
+            .unfetched_to
+            .min(reading.bytes)
+            .saturating_sub(reading.unfetched_from.max(self.appended_bytes));
         self.is_estimated |= reading.unfetched_to > reading.unfetched_from;
         if new_bytes > 0 || reading.end > self.end_offset.0 {
             self.end_offset = self.end_offset.max(Offset(reading.end));

@@ -165,9 +165,15 @@ impl Ledger {
                 .daily_usage(tenant, month, region_ledger.accrual_horizon())
                 .into_iter()
                 .flatten();
-            let usage_by_meter =
-                Meter::ALL.into_iter().zip(usage_by_meter).filter(|(_, daily_quantities)| daily_quantities.iter().any(|counted| *counted > 0));
-            rows.extend(usage_by_meter.map(|(meter, daily_quantities)| DailyUsage { region, meter, daily_quantities }));
+            let usage_by_meter = Meter::ALL
+                .into_iter()
+                .zip(usage_by_meter)
+                .filter(|(_, daily_quantities)| daily_quantities.iter().any(|counted| *counted > 0));
+            rows.extend(usage_by_meter.map(|(meter, daily_quantities)| DailyUsage {
+                region,
+                meter,
+                daily_quantities,
+            }));
         }
         rows
     }
@@ -182,7 +188,12 @@ impl Ledger {
                 }
             };
             if region_ledger.streams.has_detail(month) {
-                region_ledger.streams.for_each_row(tenant, month, region_ledger.accrual_horizon(), &mut push_row);
+                region_ledger.streams.for_each_row(
+                    tenant,
+                    month,
+                    region_ledger.accrual_horizon(),
+                    &mut push_row,
+                );
             } else {
                 let usage_by_meter = region_ledger
                     .accounts

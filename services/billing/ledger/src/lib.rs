@@ -34,7 +34,7 @@ pub use facts::{CardVersion, Facts};
 pub use ledger::{DailyUsage, DetailedUsage, Ledger, OutOfOrderError};
 pub use organisations::OrganisationHistory;
 pub use reader::Reader;
-pub use reporter::{UsageCounts, Reporter};
+pub use reporter::{Reporter, UsageCounts};
 pub use usage_writer::{UsageWriter, UsageWriterView};
 
 /// The stream of tenant `system` whose events are usage frames.

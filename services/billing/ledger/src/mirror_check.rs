@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use meridian_types::{Offset, RegionId, ShardId};
 
-use crate::differences::{ReconciliationCheck, Difference};
+use crate::differences::{Difference, ReconciliationCheck};
 use crate::facts::Facts;
 use crate::lane::{LaneMarks, MIRROR_LEAD_GRACE_MS};
 use crate::region::RegionLedger;
@@ -21,7 +21,9 @@ pub(crate) fn compare_mirrors(
     emit: &mut dyn FnMut(Difference),
 ) {
     let (local_region, empty_marks) = (region.last_frame.origin.region, LaneMarks::default());
-    for (stream_key, stream) in region.streams.table.range(..).filter(|(_, stream)| stream.deleted_at.is_none()) {
+    for (stream_key, stream) in
+        region.streams.table.range(..).filter(|(_, stream)| stream.deleted_at.is_none())
+    {
         for (lane @ (origin, partition), mirror) in
             stream.lanes.iter().filter(|((origin, _), _)| origin.region != local_region)
         {
@@ -36,10 +38,13 @@ pub(crate) fn compare_mirrors(
                 continue;
             }
 
-            let bytes_contradict = (mirror.end_offset <= source.end_offset && mirror.appended_bytes > source.appended_bytes)
+            let bytes_contradict = (mirror.end_offset <= source.end_offset
+                && mirror.appended_bytes > source.appended_bytes)
                 || (mirror.end_offset >= source.end_offset && mirror.appended_bytes < source.appended_bytes);
-            let read_through = source_region.shard_scanned_through(ShardId { origin: *origin, no: mirror.shard });
-            let mut mirror_end_offsets = mirror.checkpoints.into_iter().chain([(mirror.end_offset, mirror.advanced_at)]);
+            let read_through =
+                source_region.shard_scanned_through(ShardId { origin: *origin, no: mirror.shard });
+            let mut mirror_end_offsets =
+                mirror.checkpoints.into_iter().chain([(mirror.end_offset, mirror.advanced_at)]);
             let end_beyond_origin = mirror_end_offsets.find(|(end, at): &(Offset, _)| {
                 *end > source.end_offset && add_ms(*at, MIRROR_LEAD_GRACE_MS) <= read_through
             });
@@ -61,7 +66,11 @@ pub(crate) fn compare_mirrors(
                  has {} bytes before offset {}, but {origin_name} has {} before offset {}; {consequence}",
                 mirror.appended_bytes, mirror.end_offset, source.appended_bytes, source.end_offset
             );
-            emit(Difference { stream: Some(*stream_key), alarm, ..Difference::alarm(ReconciliationCheck::Regions, at, message) });
+            emit(Difference {
+                stream: Some(*stream_key),
+                alarm,
+                ..Difference::alarm(ReconciliationCheck::Regions, at, message)
+            });
         }
     }
 }

@@ -95,9 +95,11 @@ impl Organisations {
 
     /// Ends the organisation's ownership of all tenants except `retained`.
     fn release_tenants(&mut self, fact_time: Timestamp, id: u64, retained_tenants: &BTreeSet<TenantId>) {
-        let previous_tenants = self.by_id.get(&id).into_iter().flat_map(|history| &history.newest_version.tenants);
-        for tenant in
-            previous_tenants.map(|tenant| TenantId(tenant.id)).filter(|tenant| !retained_tenants.contains(tenant))
+        let previous_tenants =
+            self.by_id.get(&id).into_iter().flat_map(|history| &history.newest_version.tenants);
+        for tenant in previous_tenants
+            .map(|tenant| TenantId(tenant.id))
+            .filter(|tenant| !retained_tenants.contains(tenant))
         {
             let last_period = self.ownership_periods.get_mut(&tenant).and_then(|tenures| tenures.last_mut());
             if let Some(last_period) = last_period.filter(|last_period| last_period.organisation_id == id) {
@@ -114,8 +116,9 @@ impl Organisations {
         // move in that month.
         for month in [month.previous(), month] {
             for &tenant in &tenants {
-                let owned_days =
-                    month.days().filter(|day| day.start() <= fact_time && self.owner(tenant, *day) == Some(id));
+                let owned_days = month
+                    .days()
+                    .filter(|day| day.start() <= fact_time && self.owner(tenant, *day) == Some(id));
                 let day_mask = owned_days.fold(0, |day_mask, day| day_mask | (1 << day.index_in_month()));
                 if day_mask != 0 {
                     *entry(self.billed_days.entry((tenant, month)).or_default(), id) |= day_mask;
@@ -132,7 +135,8 @@ impl Organisations {
         let tenures = self.ownership_periods.get(&tenant)?;
         let (start, end) = (day.start(), day.end());
         let overlaps_day = |tenure: &&OwnershipPeriod| {
-            tenure.started_at < end && (tenure.started_at >= start || tenure.ended_at.is_none_or(|until| until > start))
+            tenure.started_at < end
+                && (tenure.started_at >= start || tenure.ended_at.is_none_or(|until| until > start))
         };
         tenures.iter().rev().find(overlaps_day).map(|tenure| tenure.organisation_id)
     }

@@ -5,7 +5,7 @@ use std::ops::AddAssign;
 use meridian_rating::{Counted, Day};
 use meridian_types::{StreamId, TenantId, Timestamp};
 
-use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, UsageAdded, UsageSource, LedgerWatcher};
+use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher, UsageAdded, UsageSource};
 use crate::sums::{Flow, Level};
 use crate::time::{MAX_CLOCK_JUMP_MS, add_ms};
 
@@ -38,7 +38,14 @@ pub(crate) struct Posting<'a, 'w> {
 
 impl<'a, 'w> Posting<'a, 'w> {
     pub fn new(frame: FramePosition, timing: PostingTime, watcher: &'a mut LedgerWatcher<'w>) -> Self {
-        Self { frame, timing, day: Day::of(timing.window_start), flow_totals: Vec::new(), level_changes: Vec::new(), watcher }
+        Self {
+            frame,
+            timing,
+            day: Day::of(timing.window_start),
+            flow_totals: Vec::new(),
+            level_changes: Vec::new(),
+            watcher,
+        }
     }
 
     pub fn add_flow(
@@ -56,7 +63,16 @@ impl<'a, 'w> Posting<'a, 'w> {
             (self.frame, self.timing.window_start, self.day, Flow::METERS[flow as usize]);
         let quantity = quantity.into();
         self.watcher.notify(|| {
-            LedgerEvent::Added(UsageAdded { frame, tenant, stream, meter, window_start, day, quantity, source })
+            LedgerEvent::Added(UsageAdded {
+                frame,
+                tenant,
+                stream,
+                meter,
+                window_start,
+                day,
+                quantity,
+                source,
+            })
         });
     }
 

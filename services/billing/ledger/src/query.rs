@@ -133,8 +133,11 @@ impl<'a> UsageQuery<'a> {
             return;
         }
         let daily_rows = ledger.daily_usage(id, month);
-        let days_with_usage = month.days().filter(|day| daily_rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0));
-        let days: Vec<(Day, Option<&str>)> = days_with_usage.map(|day| (day, self.visible_owner_name(id, day))).collect();
+        let days_with_usage = month
+            .days()
+            .filter(|day| daily_rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0));
+        let days: Vec<(Day, Option<&str>)> =
+            days_with_usage.map(|day| (day, self.visible_owner_name(id, day))).collect();
         let labels_for = |organisation, region| UsageLabels {
             organisation,
             tenant: &tenant,
@@ -149,7 +152,9 @@ impl<'a> UsageQuery<'a> {
         let by_organisation = self.group_by.contains(&Dimension::Organisation);
         if Dimension::needs_detail(&self.group_by, self.request)
             && let Some(&(_, Some(first_owner))) = days.first()
-            && days.iter().all(|(_, owner)| owner.is_some_and(|owner| owner == first_owner || !by_organisation))
+            && days
+                .iter()
+                .all(|(_, owner)| owner.is_some_and(|owner| owner == first_owner || !by_organisation))
         {
             for row in ledger.detailed_usage(id, month) {
                 let stream = row.stream.map(|stream| self.facts.stream_label(stream)).unwrap_or_default();
@@ -167,7 +172,11 @@ impl<'a> UsageQuery<'a> {
             let Some(&(day, Some(owner))) = run.first() else { continue };
             for row in &daily_rows {
                 let quantity = run.iter().map(|(day, _)| row.daily_quantities[day.index_in_month()]).sum();
-                self.add(UsageLabels { day: Some(day), ..labels_for(owner, row.region) }, row.meter, quantity);
+                self.add(
+                    UsageLabels { day: Some(day), ..labels_for(owner, row.region) },
+                    row.meter,
+                    quantity,
+                );
             }
         }
     }
@@ -183,14 +192,16 @@ impl<'a> UsageQuery<'a> {
             newest_adjustments.extend(visible_adjustments.take(MAX_RESPONSE_ADJUSTMENTS));
         }
         newest_adjustments.sort_by_key(|adjustment| Reverse(adjustment.booked_window_start));
-        let rows = newest_adjustments.into_iter().take(MAX_RESPONSE_ADJUSTMENTS).map(|adjustment| v1::UsageAdjustment {
-            tenant: self.facts.tenant_label(adjustment.tenant),
-            region: self.facts.region_label(adjustment.frame.origin.region),
-            meter: adjustment.meter.to_string(),
-            window_ms: adjustment.window_start.0,
-            booked_ms: adjustment.booked_window_start.0,
-            counted: adjustment.quantity.to_string(),
-            reason: adjustment.reason.to_string(),
+        let rows = newest_adjustments.into_iter().take(MAX_RESPONSE_ADJUSTMENTS).map(|adjustment| {
+            v1::UsageAdjustment {
+                tenant: self.facts.tenant_label(adjustment.tenant),
+                region: self.facts.region_label(adjustment.frame.origin.region),
+                meter: adjustment.meter.to_string(),
+                window_ms: adjustment.window_start.0,
+                booked_ms: adjustment.booked_window_start.0,
+                counted: adjustment.quantity.to_string(),
+                reason: adjustment.reason.to_string(),
+            }
         });
         rows.collect()
     }
@@ -252,12 +263,17 @@ impl Ledger {
             let nonzero_meters = Meter::ALL.into_iter().zip(sums).filter(|(_, quantity)| *quantity > 0);
             v1::UsageRow {
                 keys,
-                counted: nonzero_meters.map(|(meter, quantity)| (meter.to_string(), quantity.to_string())).collect(),
+                counted: nonzero_meters
+                    .map(|(meter, quantity)| (meter.to_string(), quantity.to_string()))
+                    .collect(),
             }
         };
         let rows: Vec<_> = remaining_rows.by_ref().take(page_size as usize).map(row).collect();
-        let next_page_token =
-            remaining_rows.next().and(rows.last()).map(|last_row| page_token(&last_row.keys)).unwrap_or_default();
+        let next_page_token = remaining_rows
+            .next()
+            .and(rows.last())
+            .map(|last_row| page_token(&last_row.keys))
+            .unwrap_or_default();
         let sealed_through_ms = self.sealed_through().0;
         Ok(v1::GetUsageResponse {
             month: month.to_string(),

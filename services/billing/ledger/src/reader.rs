@@ -44,8 +44,13 @@ impl Reader {
     pub fn is_due(&self, now: Timestamp) -> bool {
         let now = now.max(self.metering_start);
         self.last_scan.is_none_or(|(scanned_at, changed_count)| {
-            let next_scan_at = add_ms(scanned_at, self.window_grid.scaled_interval_ms(changed_count, self.window_grid.length_ms()));
-            now < scanned_at || now >= next_scan_at || self.window_grid.start_of(now) != self.window_grid.start_of(scanned_at)
+            let next_scan_at = add_ms(
+                scanned_at,
+                self.window_grid.scaled_interval_ms(changed_count, self.window_grid.length_ms()),
+            );
+            now < scanned_at
+                || now >= next_scan_at
+                || self.window_grid.start_of(now) != self.window_grid.start_of(scanned_at)
         })
     }
 
@@ -64,9 +69,12 @@ impl Reader {
             let state = [lane.end, lane.bytes, lane.kept_bytes];
             self.reported_lanes.insert((lane.stream, lane.partition), state) != Some(state)
         });
-        let previous_scan = self.last_scan.replace((now, changed_lanes.len())).map(|(scanned_at, _)| scanned_at);
+        let previous_scan =
+            self.last_scan.replace((now, changed_lanes.len())).map(|(scanned_at, _)| scanned_at);
         if changed_lanes.is_empty()
-            && previous_scan.is_some_and(|scanned_at| self.window_grid.start_of(scanned_at) == self.window_grid.start_of(now))
+            && previous_scan.is_some_and(|scanned_at| {
+                self.window_grid.start_of(scanned_at) == self.window_grid.start_of(now)
+            })
         {
             return Vec::new();
         }
@@ -82,6 +90,9 @@ impl Reader {
             through_ms: if number == frame_count { now.0 } else { 0 },
             lanes: chunks.next().unwrap_or_default().to_vec(),
         };
-        (1..=frame_count).map(frame).map(|frame| v1::UsageFrame { frame: Some(Frame::Readings(frame)) }).collect()
+        (1..=frame_count)
+            .map(frame)
+            .map(|frame| v1::UsageFrame { frame: Some(Frame::Readings(frame)) })
+            .collect()
     }
 }

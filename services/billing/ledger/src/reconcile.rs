@@ -7,7 +7,7 @@ use meridian_rating::{Counted, Month};
 use meridian_types::{RegionId, Timestamp};
 use meridian_wire::v1;
 
-use crate::differences::{ReconciliationCheck, Difference};
+use crate::differences::{Difference, ReconciliationCheck};
 use crate::ledger::Ledger;
 use crate::mirror_check;
 
@@ -25,19 +25,29 @@ impl Ledger {
         month_differences.sort_by_key(|(_, difference)| Reverse(difference.occurred_at));
         let facts = self.facts();
         let rows =
-            month_differences.into_iter().take(MAX_RESPONSE_DIFFERENCES).map(|(region, difference)| v1::UsageDifference {
-                check: difference.check.as_str().to_owned(),
-                region: facts.region_label(region),
-                tenant: difference.stream.map(|(tenant, _)| facts.tenant_label(tenant)).unwrap_or_default(),
-                stream: difference.stream.map(|(_, stream)| facts.stream_label(stream)).unwrap_or_default(),
-                node: difference.node.map_or(0, |node| node.0),
-                window_ms: self
-                    .regions
-                    .get(&region)
-                    .map_or(difference.occurred_at, |region| region.windows().start_of(difference.occurred_at))
-                    .0,
-                message: difference.message,
-                alarm: difference.alarm,
+            month_differences.into_iter().take(MAX_RESPONSE_DIFFERENCES).map(|(region, difference)| {
+                v1::UsageDifference {
+                    check: difference.check.as_str().to_owned(),
+                    region: facts.region_label(region),
+                    tenant: difference
+                        .stream
+                        .map(|(tenant, _)| facts.tenant_label(tenant))
+                        .unwrap_or_default(),
+                    stream: difference
+                        .stream
+                        .map(|(_, stream)| facts.stream_label(stream))
+                        .unwrap_or_default(),
+                    node: difference.node.map_or(0, |node| node.0),
+                    window_ms: self
+                        .regions
+                        .get(&region)
+                        .map_or(difference.occurred_at, |region| {
+                            region.windows().start_of(difference.occurred_at)
+                        })
+                        .0,
+                    message: difference.message,
+                    alarm: difference.alarm,
+                }
             });
         v1::GetReconciliationResponse {
             month: month.to_string(),
@@ -74,19 +84,25 @@ impl Ledger {
     fn reconciled_sums(&self, month: Month) -> Vec<v1::ReconciledSum> {
         let name = |region| self.facts().region_label(region);
         let totals = |region| self.regions.get(&region).and_then(|region| region.month_totals.get(&month));
-        let bytes_read =
-            |reader, writer| totals(reader).and_then(|totals| totals.bytes_by_origin.get(&writer)).copied().unwrap_or(0);
-        let sum = |check: ReconciliationCheck, location, left: (&str, Counted), right: (&str, Counted)| v1::ReconciledSum {
-            check: check.as_str().to_owned(),
-            place: location,
-            left_name: left.0.to_owned(),
-            left: left.1.to_string(),
-            right_name: right.0.to_owned(),
-            right: right.1.to_string(),
+        let bytes_read = |reader, writer| {
+            totals(reader).and_then(|totals| totals.bytes_by_origin.get(&writer)).copied().unwrap_or(0)
+        };
+        let sum = |check: ReconciliationCheck, location, left: (&str, Counted), right: (&str, Counted)| {
+            v1::ReconciledSum {
+                check: check.as_str().to_owned(),
+                place: location,
+                left_name: left.0.to_owned(),
+                left: left.1.to_string(),
+                right_name: right.0.to_owned(),
+                right: right.1.to_string(),
+            }
         };
         let mut sums = Vec::new();
         for &region in self.regions.keys() {
-            let gateway_total = ("bytes that gateways counted", totals(region).map_or(0, |totals| totals.gateway_ingress_bytes));
+            let gateway_total = (
+                "bytes that gateways counted",
+                totals(region).map_or(0, |totals| totals.gateway_ingress_bytes),
+            );
             sums.push(sum(
                 ReconciliationCheck::Gateways,
                 name(region),
@@ -95,7 +111,8 @@ impl Ledger {
             ));
         }
         for &source_region in self.regions.keys() {
-            for &mirror_region in self.regions.keys().filter(|mirror_region| **mirror_region != source_region) {
+            for &mirror_region in self.regions.keys().filter(|mirror_region| **mirror_region != source_region)
+            {
                 let location = format!("{} to {}", name(source_region), name(mirror_region));
                 sums.push(sum(
                     ReconciliationCheck::Regions,

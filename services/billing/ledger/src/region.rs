@@ -9,8 +9,8 @@ use meridian_types::{Incarnation, NodeId, RegionId, Seq, ShardId, ShardNo, Tenan
 use meridian_wire::v1;
 
 use crate::accounts::Accounts;
-use crate::boots::{ReportArrival, BootTracker};
-use crate::differences::{ReconciliationCheck, Difference, Differences};
+use crate::boots::{BootTracker, ReportArrival};
+use crate::differences::{Difference, Differences, ReconciliationCheck};
 use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher};
 use crate::gateway_check::{Exemption, GatewayCheck};
 use crate::posting::{Posting, PostingTime};
@@ -98,7 +98,12 @@ impl RegionLedger {
         self.differences.push(Difference::alarm(ReconciliationCheck::Reports, self.now(), message));
     }
 
-    pub fn apply_counts(&mut self, report: v1::NodeCounts, frame_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
+    pub fn apply_counts(
+        &mut self,
+        report: v1::NodeCounts,
+        frame_bytes: usize,
+        watcher: &mut LedgerWatcher<'_>,
+    ) {
         if report.number == 0 {
             return self.record_unreadable();
         }
@@ -106,13 +111,22 @@ impl RegionLedger {
         self.post_or_park(TimedFrame::Counts(report), frame_bytes, watcher);
     }
 
-    pub fn apply_readings(&mut self, readings: v1::ShardReadings, frame_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
+    pub fn apply_readings(
+        &mut self,
+        readings: v1::ShardReadings,
+        frame_bytes: usize,
+        watcher: &mut LedgerWatcher<'_>,
+    ) {
         let (Ok(origin), Ok(shard_no)) =
             (meridian_wire::parse_origin(readings.origin.as_ref()), u16::try_from(readings.shard))
         else {
             return self.record_unreadable();
         };
-        self.post_or_park(TimedFrame::Readings(ShardId { origin, no: ShardNo(shard_no) }, readings), frame_bytes, watcher);
+        self.post_or_park(
+            TimedFrame::Readings(ShardId { origin, no: ShardNo(shard_no) }, readings),
+            frame_bytes,
+            watcher,
+        );
     }
 
     fn post_or_park(&mut self, timed_frame: TimedFrame, frame_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
@@ -135,16 +149,30 @@ impl RegionLedger {
         }
     }
 
-    fn post_frame(&mut self, frame: FramePosition, timed_frame: &TimedFrame, watcher: &mut LedgerWatcher<'_>) {
+    fn post_frame(
+        &mut self,
+        frame: FramePosition,
+        timed_frame: &TimedFrame,
+        watcher: &mut LedgerWatcher<'_>,
+    ) {
         let (node, window, at) = timed_frame.node_and_times();
         let timing = self.timing_for(window, at);
         if let Some(reason) = timing.redated_reason {
             self.warn_wrong_clock(node, at, reason);
         }
-        let latest_allowed = if timing.redated_reason.is_some() { timing.level_change_at } else { self.clock.max_frame_time() };
+        let latest_allowed = if timing.redated_reason.is_some() {
+            timing.level_change_at
+        } else {
+            self.clock.max_frame_time()
+        };
         // If the node's clock is wrong, treat the frame as complete up to the present.
-        let clamp_through =
-            |ms| if ms != 0 && timing.redated_reason.is_some() { latest_allowed } else { frame_time(ms).min(latest_allowed) };
+        let clamp_through = |ms| {
+            if ms != 0 && timing.redated_reason.is_some() {
+                latest_allowed
+            } else {
+                frame_time(ms).min(latest_allowed)
+            }
+        };
         let mut posting = Posting::new(frame, timing, watcher);
         match timed_frame {
             TimedFrame::Counts(report) => {
@@ -166,7 +194,9 @@ impl RegionLedger {
     fn post_report(&mut self, report: &v1::NodeCounts, through: Timestamp, posting: &mut Posting<'_, '_>) {
         let window = posting.timing.window_start;
         let predates_restore = self.restored_at.is_some_and(|at| window <= at);
-        let Some(arrival) = self.boots.record_report(report, through, self.now(), predates_restore) else { return };
+        let Some(arrival) = self.boots.record_report(report, through, self.now(), predates_restore) else {
+            return;
+        };
         match arrival {
             ReportArrival::Seamless => {}
             ReportArrival::NewNode => {
@@ -191,7 +221,8 @@ impl RegionLedger {
 
     fn post_readings(&mut self, shard: ShardId, readings: &v1::ShardReadings, posting: &mut Posting<'_, '_>) {
         let scan_version = (posting.frame.origin.incarnation, Seq(readings.seq));
-        let scan = ShardScan { shard, scan_version, is_first_scan: !self.shard_scan_times.contains_key(&shard) };
+        let scan =
+            ShardScan { shard, scan_version, is_first_scan: !self.shard_scan_times.contains_key(&shard) };
         let is_local = shard.origin.region == posting.frame.origin.region;
         if is_local && scan.is_first_scan && readings.lanes.iter().any(|lane| lane.predates) {
             self.baseline_at = Some(posting.timing.level_change_at);
@@ -216,11 +247,15 @@ impl RegionLedger {
         let redated_reason = if !self.clock.try_admit(level_change_at) {
             Some(AdjustmentReason::ClockAhead)
         } else {
-            (add_ms(window_start, MAX_CLOCK_JUMP_MS) < self.clock.current_time()).then_some(AdjustmentReason::ClockBehind)
+            (add_ms(window_start, MAX_CLOCK_JUMP_MS) < self.clock.current_time())
+                .then_some(AdjustmentReason::ClockBehind)
         };
         let current_window_start = self.windows().start_of(self.clock.current_time());
-        let (window_start, level_change_at) =
-            if redated_reason.is_some() { (current_window_start, self.clock.current_time()) } else { (window_start, level_change_at) };
+        let (window_start, level_change_at) = if redated_reason.is_some() {
+            (current_window_start, self.clock.current_time())
+        } else {
+            (window_start, level_change_at)
+        };
         let late_reason = if self.is_sealed_ahead() {
             AdjustmentReason::SealedAhead
         } else if self.restored_at.is_some_and(|restored_at| window_start <= restored_at) {
@@ -260,10 +295,15 @@ impl RegionLedger {
         if lifecycle_frame.after_fact <= self.last_lifecycle_fact {
             self.last_lifecycle_fact = self.last_lifecycle_fact.max(lifecycle_frame.through_fact);
         }
-        let metered_events =
-            || lifecycle_frame.lives.iter().filter(|event| event.tenant != TenantId::SYSTEM.0 && event.stream != 0);
+        let metered_events = || {
+            lifecycle_frame
+                .lives
+                .iter()
+                .filter(|event| event.tenant != TenantId::SYSTEM.0 && event.stream != 0)
+        };
         let Some(earliest_time) = metered_events().map(|event| frame_time(event.at_ms)).min() else { return };
-        let mut posting = Posting::new(self.last_frame, self.timing_for(earliest_time, earliest_time), watcher);
+        let mut posting =
+            Posting::new(self.last_frame, self.timing_for(earliest_time, earliest_time), watcher);
         for event in metered_events() {
             let at = frame_time(event.at_ms);
             let at = self.timing_for(at, at).level_change_at;
@@ -274,9 +314,9 @@ impl RegionLedger {
 
     pub fn apply_seal(&mut self, seal: &v1::WindowSeal, watcher: &mut LedgerWatcher<'_>) {
         let current_windows = self.accounts.window_grid;
-        let Some(windows) = WindowGrid::new(seal.window_length_ms)
-            .filter(|reported_value| current_windows.is_none_or(|current_windows| current_windows == *reported_value))
-        else {
+        let Some(windows) = WindowGrid::new(seal.window_length_ms).filter(|reported_value| {
+            current_windows.is_none_or(|current_windows| current_windows == *reported_value)
+        }) else {
             return self.record_unreadable();
         };
         self.accounts.window_grid = Some(windows);
@@ -300,7 +340,11 @@ impl RegionLedger {
                 format_utc(previous_time),
                 format_utc(present)
             );
-            self.differences.push(Difference::alarm(ReconciliationCheck::Reports, self.clock.current_time(), message));
+            self.differences.push(Difference::alarm(
+                ReconciliationCheck::Reports,
+                self.clock.current_time(),
+                message,
+            ));
         }
         self.unpark(0, watcher);
         if verdict != ClockVerdict::Accepted {
@@ -320,7 +364,8 @@ impl RegionLedger {
         {
             self.streams.run_gateway_check(self.last_frame.origin.region, round, &mut self.differences);
         }
-        let oldest_detail_month = (0..DETAIL_RETENTION_MONTHS).fold(Month::of(through), |month, _| month.previous());
+        let oldest_detail_month =
+            (0..DETAIL_RETENTION_MONTHS).fold(Month::of(through), |month, _| month.previous());
         self.streams.prune_before(oldest_detail_month);
         self.accounts.adjustments.retain(|month, _| *month >= oldest_detail_month);
     }

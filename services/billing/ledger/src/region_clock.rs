@@ -41,7 +41,10 @@ impl RegionClock {
 
     /// Returns the latest time that a frame may report.
     pub fn max_frame_time(&self) -> Timestamp {
-        add_ms(self.current_time(), if self.last_seal_time.is_some() { MAX_CLOCK_LEAD_MS } else { MAX_CLOCK_JUMP_MS })
+        add_ms(
+            self.current_time(),
+            if self.last_seal_time.is_some() { MAX_CLOCK_LEAD_MS } else { MAX_CLOCK_JUMP_MS },
+        )
     }
 
     /// Returns whether a usage frame's `time` is plausible, and if so advances `latest_frame_time` to it.
@@ -57,8 +60,10 @@ impl RegionClock {
     }
 
     pub fn observe_seal(&mut self, present: Timestamp) -> ClockVerdict {
-        let is_continuous =
-            self.last_seal_time.replace(present).is_some_and(|previous_time| previous_time.0.abs_diff(present.0) <= DAY_MS);
+        let is_continuous = self
+            .last_seal_time
+            .replace(present)
+            .is_some_and(|previous_time| previous_time.0.abs_diff(present.0) <= DAY_MS);
         if self.accepted_time.is_some() && present > add_ms(self.highest_accepted_time, MAX_CLOCK_JUMP_MS) {
             match self.unconfirmed_jump_time.filter(|_| is_continuous) {
                 Some(jump_time) if present >= add_ms(jump_time, JUMP_CONFIRMATION_MS) => {}

@@ -81,7 +81,8 @@ impl Reporter {
     /// `through_ms`.
     pub fn add(&mut self, now: Timestamp, counts: impl IntoIterator<Item = UsageCounts>) {
         let now = now.max(self.metering_start);
-        let window = self.window_grid.window_for_counts(self.counted_through.replace(now).unwrap_or(now), now);
+        let window =
+            self.window_grid.window_for_counts(self.counted_through.replace(now).unwrap_or(now), now);
         let is_full = self.pending_rows() >= MAX_PENDING_ROWS;
         for row in counts {
             let counts = [row.ingress_bytes, row.doubtful_bytes, row.egress_bytes, row.requests];
@@ -107,7 +108,8 @@ impl Reporter {
         let is_due = self.last_report.is_none_or(|(reported_at, previous_through)| {
             let interval = self.window_grid.scaled_interval_ms(self.pending_rows(), 5 * MINUTE_MS);
             self.window_grid.start_of(through) != self.window_grid.start_of(previous_through)
-                || (!self.pending_counts.is_empty() && (now < reported_at || now >= add_ms(reported_at, interval)))
+                || (!self.pending_counts.is_empty()
+                    && (now < reported_at || now >= add_ms(reported_at, interval)))
         });
         if is_due { self.build_reports(now, through, false) } else { Vec::new() }
     }

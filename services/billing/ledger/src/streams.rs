@@ -13,7 +13,7 @@ use meridian_wire::v1;
 
 use crate::differences::Differences;
 use crate::events::UsageSource;
-use crate::gateway_check::{IngressBalance, ComparisonRound};
+use crate::gateway_check::{ComparisonRound, IngressBalance};
 use crate::id_map::IdMap;
 use crate::lane::{LaneMarks, ScanVersion};
 use crate::posting::Posting;
@@ -65,8 +65,10 @@ impl StreamUsage {
         let marks = entry(&mut self.lanes, lane);
         let change_bytes = i128::from(stored_bytes) - i128::from(marks.stored_bytes);
         if change_bytes != 0 {
-            let at =
-                posting.effective_time(at).max(marks.stored_changed_at).max(self.created_at.unwrap_or_default());
+            let at = posting
+                .effective_time(at)
+                .max(marks.stored_changed_at)
+                .max(self.created_at.unwrap_or_default());
             (marks.stored_bytes, marks.stored_changed_at) = (stored_bytes, at);
             entry(&mut self.months, Month::of(at)).storage_changes.add(LevelChanges::new(change_bytes, at));
             posting.add_level_change(tenant, Level::Storage, change_bytes, at);
@@ -102,7 +104,10 @@ impl StreamTable {
         self.rows.get(*self.indexes.get(key)?)
     }
 
-    pub fn range(&self, keys: impl RangeBounds<StreamKey>) -> impl Iterator<Item = (&StreamKey, &StreamUsage)> {
+    pub fn range(
+        &self,
+        keys: impl RangeBounds<StreamKey>,
+    ) -> impl Iterator<Item = (&StreamKey, &StreamUsage)> {
         self.keys.range(keys).filter_map(|key| Some((key, self.get(key)?)))
     }
 }
@@ -136,7 +141,8 @@ impl Streams {
         for row in report.rows.iter().filter(|row| row.tenant != TenantId::SYSTEM.0) {
             let key = (TenantId(row.tenant), StreamId(row.stream));
             let stream = self.table.entry(key);
-            let name = (row.principal as usize).checked_sub(1).and_then(|index| principal_names.get(index)).cloned();
+            let name =
+                (row.principal as usize).checked_sub(1).and_then(|index| principal_names.get(index)).cloned();
             let share = entry(&mut entry(&mut stream.months, posting.day.month()).usage_by_principal, name);
             share.ingress_bytes += Counted::from(row.ingress_bytes);
             share.egress_bytes += Counted::from(row.egress_bytes);
@@ -175,11 +181,18 @@ impl Streams {
         let is_new = stream.lanes.binary_search_by_key(&(origin, partition), |(lane, _)| *lane).is_err();
         let marks = entry(&mut stream.lanes, (origin, partition));
         marks.shard = scan.shard.no;
-        let source = UsageSource::Lane { origin, partition, from: marks.end_offset, end: Offset(reading.end) };
+        let source =
+            UsageSource::Lane { origin, partition, from: marks.end_offset, end: Offset(reading.end) };
         let stored_bytes = marks.next_stored_bytes(reading, scan.scan_version);
         let (new_bytes, unfetched_bytes) = marks.advance(reading, posting.timing.level_change_at);
         if stream.deleted_at.is_none() {
-            stream.set_stored_bytes(key.0, (origin, partition), stored_bytes, posting.timing.level_change_at, posting);
+            stream.set_stored_bytes(
+                key.0,
+                (origin, partition),
+                stored_bytes,
+                posting.timing.level_change_at,
+                posting,
+            );
         }
         stream.ingress_balance.predates_metering |= reading.predates;
         if new_bytes == 0 || (is_new && scan.is_first_scan && reading.predates) {
@@ -236,7 +249,12 @@ impl Streams {
     }
 
     /// Compares gateway and log ingress totals for the streams that were published to.
-    pub fn run_gateway_check(&mut self, region: RegionId, mut round: ComparisonRound, differences: &mut Differences) {
+    pub fn run_gateway_check(
+        &mut self,
+        region: RegionId,
+        mut round: ComparisonRound,
+        differences: &mut Differences,
+    ) {
         let table = &mut self.table;
         self.check_queue.retain(|key| {
             let stream = table.entry(*key);
@@ -283,30 +301,49 @@ impl Streams {
                     stream.deleted_at.unwrap_or(until).min(until).0.saturating_sub(created_at.max(from).0);
                 row(id, None, Meter::Streams, Counted::from(lifetime_ms / SECOND_MS));
             }
-            let later_months = &stream.months[stream.months.partition_point(|(entry_month, _)| *entry_month < month)..];
+            let later_months =
+                &stream.months[stream.months.partition_point(|(entry_month, _)| *entry_month < month)..];
             let stored_bytes: i128 =
                 stream.lanes.iter().map(|(_, marks)| i128::from(marks.stored_bytes)).sum();
-            let opening_stored_bytes = stored_bytes - later_months.iter().map(|(_, month_usage)| month_usage.storage_changes.net_change).sum::<i128>();
-            let month_usage = later_months.first().filter(|(first_month, _)| *first_month == month).map(|(_, month_usage)| month_usage);
+            let opening_stored_bytes = stored_bytes
+                - later_months
+                    .iter()
+                    .map(|(_, month_usage)| month_usage.storage_changes.net_change)
+                    .sum::<i128>();
+            let month_usage = later_months
+                .first()
+                .filter(|(first_month, _)| *first_month == month)
+                .map(|(_, month_usage)| month_usage);
             row(
                 id,
                 None,
                 Meter::Storage,
-                month_usage.map(|month_usage| month_usage.storage_changes).unwrap_or_default().integral(opening_stored_bytes, from, until),
+                month_usage.map(|month_usage| month_usage.storage_changes).unwrap_or_default().integral(
+                    opening_stored_bytes,
+                    from,
+                    until,
+                ),
             );
             let Some(month_usage) = month_usage else { continue };
             row(id, None, Meter::Transfer, month_usage.transfer_bytes);
 
             // The log decides the ingress billed, and gateway counts only divide it among principals. If the counts
             // exceed the log, every share is scaled down equally.
-            let gateway_ingress =
-                month_usage.usage_by_principal.iter().map(|(_, share)| share.ingress_bytes).sum::<Counted>().max(month_usage.ingress_bytes).max(1);
+            let gateway_ingress = month_usage
+                .usage_by_principal
+                .iter()
+                .map(|(_, share)| share.ingress_bytes)
+                .sum::<Counted>()
+                .max(month_usage.ingress_bytes)
+                .max(1);
             let mut unattributed_bytes = month_usage.ingress_bytes;
             for (name, share) in &month_usage.usage_by_principal {
                 let name = name.as_deref();
                 if name.is_some() {
-                    let part =
-                        share.ingress_bytes.checked_mul(month_usage.ingress_bytes).map_or(share.ingress_bytes, |part| part / gateway_ingress);
+                    let part = share
+                        .ingress_bytes
+                        .checked_mul(month_usage.ingress_bytes)
+                        .map_or(share.ingress_bytes, |part| part / gateway_ingress);
                     row(id, name, Meter::Ingress, part.min(unattributed_bytes));
                     unattributed_bytes = unattributed_bytes.saturating_sub(part);
                 }

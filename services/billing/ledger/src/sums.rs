@@ -62,7 +62,8 @@ impl LevelChanges {
             return 0;
         }
         let baseline_integral = level.wrapping_mul(unix_seconds(until) - unix_seconds(from));
-        let change_integral = self.net_change.wrapping_mul(unix_seconds(until)).wrapping_sub(self.time_weighted_sum);
+        let change_integral =
+            self.net_change.wrapping_mul(unix_seconds(until)).wrapping_sub(self.time_weighted_sum);
         Counted::try_from(baseline_integral.wrapping_add(change_integral)).unwrap_or(0)
     }
 }

@@ -32,7 +32,8 @@ pub(crate) fn sub_ms(time: Timestamp, ms: u64) -> Timestamp {
 
 /// Formats a time like `2026-03-31 23:00:00 UTC`.
 pub(crate) fn format_utc(time: Timestamp) -> String {
-    let (hour, minute, second) = (time.0 % DAY_MS / HOUR_MS, time.0 % HOUR_MS / MINUTE_MS, time.0 % MINUTE_MS / SECOND_MS);
+    let (hour, minute, second) =
+        (time.0 % DAY_MS / HOUR_MS, time.0 % HOUR_MS / MINUTE_MS, time.0 % MINUTE_MS / SECOND_MS);
     format!("{} {hour:02}:{minute:02}:{second:02} UTC", Day::of(time))
 }
 
@@ -81,6 +82,10 @@ impl WindowGrid {
     /// window, so a scan right after midnight counts towards the previous day.
     pub fn window_for_counts(self, previous_count_time: Timestamp, now: Timestamp) -> Timestamp {
         let window = self.start_of(now);
-        if previous_count_time < window && now.0 - window.0 <= self.report_interval_ms() { sub_ms(window, self.0) } else { window }
+        if previous_count_time < window && now.0 - window.0 <= self.report_interval_ms() {
+            sub_ms(window, self.0)
+        } else {
+            window
+        }
     }
 }

@@ -104,9 +104,15 @@ impl UsageWriter {
 
         let any_node_stopped = view.nodes.iter().any(|node| region.boots.has_stopped(*node));
         let running_nodes = view.nodes.iter().filter(|node| !region.boots.has_stopped(**node));
-        let nodes_reported_through = running_nodes.map(|node| region.boots.reported_through(*node)).min().unwrap_or(present);
-        let shards_scanned_through = view.shards.iter().map(|shard| region.shard_scanned_through(*shard)).min().unwrap_or(present);
-        let shards_scanned_through = if region.last_lifecycle_fact < view.last_fact_number { Timestamp(0) } else { shards_scanned_through };
+        let nodes_reported_through =
+            running_nodes.map(|node| region.boots.reported_through(*node)).min().unwrap_or(present);
+        let shards_scanned_through =
+            view.shards.iter().map(|shard| region.shard_scanned_through(*shard)).min().unwrap_or(present);
+        let shards_scanned_through = if region.last_lifecycle_fact < view.last_fact_number {
+            Timestamp(0)
+        } else {
+            shards_scanned_through
+        };
         let mut through = nodes_reported_through.min(shards_scanned_through).min(present);
         // The grace period starts when this writer could first receive reports, because every node has a backlog after
         // an outage.
@@ -149,9 +155,14 @@ impl UsageWriter {
             // Start from the last seal frame's time if it is later, because a report sent before this writer started
             // may be a whole usage window old.
             let estimated_time = reported_time.max(region.reported_present().unwrap_or_default());
-            let sample = self.node_clocks.entry(node).or_insert(ClockSample { reported_time, estimated_time, sampled_at_ms: elapsed_ms });
+            let sample = self.node_clocks.entry(node).or_insert(ClockSample {
+                reported_time,
+                estimated_time,
+                sampled_at_ms: elapsed_ms,
+            });
             if sample.reported_time != reported_time {
-                *sample = ClockSample { reported_time, estimated_time: reported_time, sampled_at_ms: elapsed_ms };
+                *sample =
+                    ClockSample { reported_time, estimated_time: reported_time, sampled_at_ms: elapsed_ms };
             }
             clocks.push(add_ms(sample.estimated_time, elapsed_ms.saturating_sub(sample.sampled_at_ms)));
         }
@@ -172,7 +183,9 @@ fn fact_frames(recorded_facts: &Facts, outbox: &[Arc<v1::BillingFact>]) -> Vec<v
         let fact_bytes = fact.encoded_len() + 5;
         let is_full = frames.len() == MAX_FRAMES_PER_STEP;
         match frames.last_mut() {
-            Some(frame) if frame_bytes + fact_bytes <= MAX_FACT_FRAME_BYTES => frame.facts.push(v1::BillingFact::clone(fact)),
+            Some(frame) if frame_bytes + fact_bytes <= MAX_FACT_FRAME_BYTES => {
+                frame.facts.push(v1::BillingFact::clone(fact))
+            }
             _ if is_full => break,
             _ => {
                 frame_bytes = 0;
@@ -195,13 +208,16 @@ fn lifecycle_frames(facts: &Facts, view: &UsageWriterView, written_through: u64)
     let (mut remaining_events, mut after_fact, mut frames) =
         (facts.lifecycle_events_after(written_through), written_through, Vec::new());
     loop {
-        let (chunk, later_events) = remaining_events.split_at(remaining_events.len().min(MAX_LIFECYCLE_FRAME_RECORDS));
+        let (chunk, later_events) =
+            remaining_events.split_at(remaining_events.len().min(MAX_LIFECYCLE_FRAME_RECORDS));
         // Count a fact as written only once all its events are, because deleting a tenant may delete more streams than
         // fit in a frame.
         let through_fact = later_events.first().map_or(facts.applied_through(), |(fact, _)| fact - 1);
-        let lifecycle_records = chunk.iter().map(|(_, life)| v1::StreamLife { at_ms: life.at_ms.max(metered_since.0), ..*life });
+        let lifecycle_records =
+            chunk.iter().map(|(_, life)| v1::StreamLife { at_ms: life.at_ms.max(metered_since.0), ..*life });
         frames.push(v1::StreamLives { after_fact, through_fact, lives: lifecycle_records.collect() });
-        if later_events.is_empty() || (frames.len() >= MAX_FRAMES_PER_STEP && through_fact > written_through) {
+        if later_events.is_empty() || (frames.len() >= MAX_FRAMES_PER_STEP && through_fact > written_through)
+        {
             return frames;
         }
         (remaining_events, after_fact) = (later_events, through_fact);

@@ -87,7 +87,9 @@ fn apply_quotas(meter: &UsageMeter, state: &Catalog) {
     table.replace(accounts.clone());
     let retained_allowances: HashSet<*const Allowance> = accounts.allowances().map(Arc::as_ptr).collect();
     let labels: HashSet<_> = accounts.allowances().map(|entry| (&entry.subject, entry.kind.name())).collect();
-    for removed_allowance in previous.allowances().filter(|entry| !retained_allowances.contains(&Arc::as_ptr(entry))) {
+    for removed_allowance in
+        previous.allowances().filter(|entry| !retained_allowances.contains(&Arc::as_ptr(entry)))
+    {
         removed_allowance.retire();
         if !labels.contains(&(&removed_allowance.subject, removed_allowance.kind.name())) {
             metrics.quota_limited.remove(&quota_label(removed_allowance));
@@ -136,7 +138,8 @@ fn share_quotas(meter: &UsageMeter, sharing: &mut QuotaSharingState) {
             metrics.quota_waited_seconds.get_or_create(&label).inc_by(update.throttled_time.as_secs_f64());
         }
     }
-    if std::mem::replace(&mut sharing.has_reported_demand, !demands.is_empty()) || sharing.has_reported_demand {
+    if std::mem::replace(&mut sharing.has_reported_demand, !demands.is_empty()) || sharing.has_reported_demand
+    {
         broadcast_demands(meter, &peers, demands, sharing);
     }
 }
@@ -209,6 +212,7 @@ fn set_usage_gauges(meter: &UsageMeter, accounts: &Accounts) {
     };
     let mut ratios: Vec<_> = accounts.allowances().filter_map(|entry| Some((entry, ratio(entry)?))).collect();
     ratios.sort_by(|left, right| right.1.total_cmp(&left.1));
-    let series = ratios.into_iter().take(MAX_QUOTA_GAUGES).map(|(allowance, ratio)| (quota_label(allowance), ratio));
+    let series =
+        ratios.into_iter().take(MAX_QUOTA_GAUGES).map(|(allowance, ratio)| (quota_label(allowance), ratio));
     meter.metrics().quota_used_ratio.set(series.collect());
 }

@@ -134,7 +134,8 @@ impl Day {
 
 /// Parses a number of exactly `count` digits.
 fn parse_digits(text: &str, digit_count: usize) -> Option<u32> {
-    (text.len() == digit_count && text.bytes().all(|byte| byte.is_ascii_digit())).then(|| text.parse().ok())?
+    (text.len() == digit_count && text.bytes().all(|byte| byte.is_ascii_digit()))
+        .then(|| text.parse().ok())?
 }
 
 impl FromStr for Month {

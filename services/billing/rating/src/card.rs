@@ -118,11 +118,16 @@ impl Card {
             return reject(description, "create a separate rate card for the new currency".to_owned());
         }
 
-        let boundaries =
-            self.periods.iter().chain(&new.periods).flat_map(|entry| [entry.first_day, entry.last_day.next()]);
+        let boundaries = self
+            .periods
+            .iter()
+            .chain(&new.periods)
+            .flat_map(|entry| [entry.first_day, entry.last_day.next()]);
         let describe_change = |day: Day| match (self.period(day), new.period(day)) {
             (Some(_), None) => Some("the prices are removed".to_owned()),
-            (old, Some(new)) if old.map_or(FixedPoint::ZERO, |old| old.monthly_minimum) != new.monthly_minimum => {
+            (old, Some(new))
+                if old.map_or(FixedPoint::ZERO, |old| old.monthly_minimum) != new.monthly_minimum =>
+            {
                 Some("the minimum changes".to_owned())
             }
             (Some(old), Some(new)) => Meter::ALL
@@ -131,8 +136,10 @@ impl Card {
                 .map(|meter| format!("the price of {meter} changes")),
             (None, _) => None,
         };
-        if let Some((day, description)) =
-            boundaries.filter(|day| *day <= last_billed_day).filter_map(|day| Some((day, describe_change(day)?))).min()
+        if let Some((day, description)) = boundaries
+            .filter(|day| *day <= last_billed_day)
+            .filter_map(|day| Some((day, describe_change(day)?)))
+            .min()
         {
             let remedy = format!(
                 "leave those days unchanged, and add a period with `from = {first_open_day}` or later"
@@ -140,8 +147,9 @@ impl Card {
             return reject(format!("{description} on {day}"), remedy);
         }
 
-        let ended_commitments =
-            |card: &Self| card.commitments.iter().filter(|entry| entry.last_day <= last_billed_day).cloned().collect();
+        let ended_commitments = |card: &Self| {
+            card.commitments.iter().filter(|entry| entry.last_day <= last_billed_day).cloned().collect()
+        };
         if let Some(name) = first_difference(ended_commitments(self), ended_commitments(new)) {
             return reject(format!("commitment {name:?} changes"), "leave it unchanged".to_owned());
         }

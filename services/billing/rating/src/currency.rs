@@ -51,7 +51,11 @@ impl Currency {
         let sign = if amount.0 < 0 { "-" } else { "" };
         match self.decimals as usize {
             0 => format!("{sign}{magnitude}"),
-            width => format!("{sign}{}.{:0width$}", magnitude / minor_units_per_major, magnitude % minor_units_per_major),
+            width => format!(
+                "{sign}{}.{:0width$}",
+                magnitude / minor_units_per_major,
+                magnitude % minor_units_per_major
+            ),
         }
     }
 

@@ -37,7 +37,9 @@ pub fn parse_amount(text: &str) -> Result<Decimal, AmountError> {
     let text = text.trim();
     let not_a_number = || AmountError::NotANumber(text.to_owned());
     let (mantissa_text, exponent) = match text.split_once(['e', 'E']) {
-        Some((mantissa_text, exponent)) => (mantissa_text, exponent.parse::<i16>().map_err(|_| not_a_number())?),
+        Some((mantissa_text, exponent)) => {
+            (mantissa_text, exponent.parse::<i16>().map_err(|_| not_a_number())?)
+        }
         None => (text, 0),
     };
     let unsigned_text = mantissa_text.strip_prefix(['-', '+']).unwrap_or(mantissa_text);
@@ -169,8 +171,8 @@ impl ExactSum {
     pub(crate) fn rounded(self, decimals: u32) -> Option<i128> {
         let (units, minor_unit_size) = (self.units?, 10u128.pow(MAX_DIGITS_PER_SIDE - decimals));
         let (minor_units, leftover) = (units / minor_unit_size, units % minor_unit_size);
-        let round_up =
-            leftover > minor_unit_size / 2 || (leftover == minor_unit_size / 2 && (self.remainder > 0 || minor_units % 2 == 1));
+        let round_up = leftover > minor_unit_size / 2
+            || (leftover == minor_unit_size / 2 && (self.remainder > 0 || minor_units % 2 == 1));
         i128::try_from(minor_units + u128::from(round_up)).ok()
     }
 }

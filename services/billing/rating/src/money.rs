@@ -23,8 +23,10 @@ impl Amount {
 /// Splits `total` in proportion to `weights`, so that the parts sum to it exactly. Each part is rounded towards 0, and
 /// the leftover goes to the largest remainders, earliest first. If all weights are 0, the split is even.
 pub fn split(total: Amount, weights: &[u128]) -> Vec<Amount> {
-    let shifted_weight_sum = |shift: u32| weights.iter().try_fold(0u128, |sum, weight| sum.checked_add(weight >> shift));
-    let (shift, sum) = shifted_weight_sum(0).map_or_else(|| (64, shifted_weight_sum(64).unwrap_or(u128::MAX)), |sum| (0, sum));
+    let shifted_weight_sum =
+        |shift: u32| weights.iter().try_fold(0u128, |sum, weight| sum.checked_add(weight >> shift));
+    let (shift, sum) = shifted_weight_sum(0)
+        .map_or_else(|| (64, shifted_weight_sum(64).unwrap_or(u128::MAX)), |sum| (0, sum));
     let magnitude = total.0.unsigned_abs();
     let share = |weight: &u128| match sum {
         0 => mul_div(magnitude, 1, weights.len() as u128),

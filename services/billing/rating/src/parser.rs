@@ -4,7 +4,7 @@ use meridian_types::RegionName;
 use toml::de::DeTable;
 
 use crate::calendar::{Day, Month};
-use crate::card::{Card, CardError, DatedAmount, PricingPeriod, PricesByRegion};
+use crate::card::{Card, CardError, DatedAmount, PricesByRegion, PricingPeriod};
 use crate::currency::Currency;
 use crate::exact::FixedPoint;
 use crate::meter::Meter;
@@ -73,7 +73,10 @@ fn parse_periods(card: &TomlSection) -> Result<Vec<PricingPeriod>, CardError> {
     for section in card.child_sections("period", "a period", &["from", "until", "minimum", "price"])? {
         let (first_day, last_day) = parse_date_range(&section)?;
         let monthly_minimum = section.get("minimum")?.unwrap_or_default();
-        periods.push((PricingPeriod { first_day, last_day, monthly_minimum, prices: parse_prices(&section)? }, section));
+        periods.push((
+            PricingPeriod { first_day, last_day, monthly_minimum, prices: parse_prices(&section)? },
+            section,
+        ));
     }
     if periods.is_empty() {
         return Err(card.error(
@@ -91,7 +94,9 @@ fn parse_periods(card: &TomlSection) -> Result<Vec<PricingPeriod>, CardError> {
             previous_entry.last_day = expected_end;
             continue;
         } else if previous_entry.last_day > expected_end {
-            format!("overlapping periods: the next period starts on {next_start}; set `until = {expected_end}`, or omit it")
+            format!(
+                "overlapping periods: the next period starts on {next_start}; set `until = {expected_end}`, or omit it"
+            )
         } else {
             let first_uncovered_day = previous_entry.last_day.next();
             format!(
@@ -250,12 +255,16 @@ fn parse_commitments(card: &TomlSection, currency: Currency) -> Result<Vec<Dated
             ("from", entry.first_day, entry.first_day.month().first_day()),
             ("until", entry.last_day, entry.last_day.month().last_day()),
         ];
-        if let Some((key, _, boundary)) = month_boundaries.into_iter().find(|(_, day, boundary)| day != boundary) {
+        if let Some((key, _, boundary)) =
+            month_boundaries.into_iter().find(|(_, day, boundary)| day != boundary)
+        {
             return Err(
                 section.error(key, format!("a commitment must cover whole months; set `{key} = {boundary}`"))
             );
         }
-        if let Some(other_entry) = previous_entry.filter(|other_entry| other_entry.last_day >= entry.first_day) {
+        if let Some(other_entry) =
+            previous_entry.filter(|other_entry| other_entry.last_day >= entry.first_day)
+        {
             let (name, until) = (&other_entry.name, other_entry.last_day);
             let message = format!(
                 "overlapping commitments: commitment {name:?} lasts until {until}; start this one after that date"

@@ -43,14 +43,19 @@ impl Price {
     /// exactly as much as their union.
     pub(crate) fn cost(&self, usage_range: UsageRange, month: Month) -> (ExactSum, Vec<String>) {
         let unit_size = self.unit.size(month);
-        let format_quantity = |counted| format!("{} {}", self.unit.format_quantity(counted, month), self.unit);
+        let format_quantity =
+            |counted| format!("{} {}", self.unit.format_quantity(counted, month), self.unit);
         let (mut cost, mut steps) = (ExactSum::with_divisor(unit_size), Vec::new());
 
         let free_quantity = self.free_units.times(unit_size);
         let [from, to, month_total] =
-            [usage_range.cumulative_start, usage_range.cumulative_end, usage_range.month_total].map(|counted| counted.saturating_sub(free_quantity));
+            [usage_range.cumulative_start, usage_range.cumulative_end, usage_range.month_total]
+                .map(|counted| counted.saturating_sub(free_quantity));
         if usage_range.cumulative_start < free_quantity {
-            steps.push(format!("{} free", format_quantity(usage_range.cumulative_end.min(free_quantity) - usage_range.cumulative_start)));
+            steps.push(format!(
+                "{} free",
+                format_quantity(usage_range.cumulative_end.min(free_quantity) - usage_range.cumulative_start)
+            ));
         }
         if from == to {
             return (cost, steps);
@@ -80,7 +85,11 @@ impl Price {
                     };
                     if quantity_in_tier > 0 {
                         cost.add_fraction(tier.unit_price, quantity_in_tier);
-                        steps.push(format!("tier {number}: {} × {}", format_quantity(quantity_in_tier), tier.unit_price));
+                        steps.push(format!(
+                            "tier {number}: {} × {}",
+                            format_quantity(quantity_in_tier),
+                            tier.unit_price
+                        ));
                         // Charge a tier's flat fee only once, in the range of days in which usage enters the tier.
                         if tier.flat_fee > FixedPoint::ZERO && from <= tier_start && tier_start < to {
                             cost.add_multiple(tier.flat_fee, 1);

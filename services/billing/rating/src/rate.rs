@@ -29,7 +29,8 @@ impl<'a> MonthUsage<'a> {
     /// Adds usage to `day`. A day in another month is ignored.
     pub fn add(&mut self, meter: Meter, region: &'a str, day: Day, counted: Counted) {
         if counted > 0 && day.month() == self.month {
-            let sum = &mut self.usage_by_meter[meter as usize].entry(region).or_default()[day.index_in_month()];
+            let sum =
+                &mut self.usage_by_meter[meter as usize].entry(region).or_default()[day.index_in_month()];
             *sum = sum.saturating_add(counted);
         }
     }
@@ -93,8 +94,9 @@ pub struct InvoicedMonth {
 
 impl From<InvoicedTotals> for CarryOver {
     fn from(InvoicedTotals { months, credits_used }: InvoicedTotals) -> Self {
-        let commitment_spend = months.iter().map(|(key, month)| (*key, month.usage + month.shortfall)).collect();
-        Self { commitment_spend,  credits_used, invoiced_before_restore: months }
+        let commitment_spend =
+            months.iter().map(|(key, month)| (*key, month.usage + month.shortfall)).collect();
+        Self { commitment_spend, credits_used, invoiced_before_restore: months }
     }
 }
 
@@ -143,8 +145,14 @@ impl Card {
         }
         let total = |charges: &[Charge]| charges.iter().map(|charge| charge.amount).sum::<Amount>();
         let (first_day, last_day) = (month.first_day(), month.last_day());
-        let month_charge =
-            |item, amount, step| Charge { item, first_day, last_day, used: None, amount, pricing_steps: vec![step] };
+        let month_charge = |item, amount, step| Charge {
+            item,
+            first_day,
+            last_day,
+            used: None,
+            amount,
+            pricing_steps: vec![step],
+        };
         let format_amount = |amount| currency.format(amount);
 
         let usage_cost = total(&charges);
@@ -161,10 +169,14 @@ impl Card {
             }
             invoiced.usage + usage_cost.max(invoiced.shortfall)
         } else {
-            let minimum = if terms == Terms::UsageOnly { Amount::ZERO } else { self.prorated_minimum(month)? };
+            let minimum =
+                if terms == Terms::UsageOnly { Amount::ZERO } else { self.prorated_minimum(month)? };
             if usage_cost < minimum {
-                let step =
-                    format!("minimum of {}, less {} for usage", format_amount(minimum), format_amount(usage_cost));
+                let step = format!(
+                    "minimum of {}, less {} for usage",
+                    format_amount(minimum),
+                    format_amount(usage_cost)
+                );
                 charges.push(month_charge(ChargeItem::Minimum, minimum - usage_cost, step));
             }
             usage_cost.max(minimum)
@@ -176,8 +188,9 @@ impl Card {
             Terms::UsageOnly => false,
         });
         if let Some(commitment) = due_commitment {
-            let earlier_months =
-                carry_over.commitment_spend.range((currency, commitment.first_day.month())..(currency, month));
+            let earlier_months = carry_over
+                .commitment_spend
+                .range((currency, commitment.first_day.month())..(currency, month));
             let total_spent = spent + earlier_months.map(|(_, spent)| *spent).sum();
             if total_spent < commitment.amount {
                 let step = format!(
@@ -204,7 +217,9 @@ impl Card {
         }
 
         carry_over.commitment_spend.insert((currency, month), spent);
-        for credit in self.credits.iter().filter(|entry| entry.first_day <= last_day && first_day <= entry.last_day) {
+        for credit in
+            self.credits.iter().filter(|entry| entry.first_day <= last_day && first_day <= entry.last_day)
+        {
             let credit_used = carry_over.credits_used.entry((currency, credit.name.clone())).or_default();
             let credit_applied = amount_owed.min(credit.amount - *credit_used);
             if credit_applied > Amount::ZERO {
@@ -284,13 +299,19 @@ impl Card {
                     month_total: add(sum.month_total, days)?,
                 };
             }
-            for (region, range) in ranges.into_iter().filter(|(_, range)| range.cumulative_start < range.cumulative_end) {
+            for (region, range) in
+                ranges.into_iter().filter(|(_, range)| range.cumulative_start < range.cumulative_end)
+            {
                 let region = region.map(str::to_owned);
                 let (unit, amount, pricing_steps) = match prices.get(&region) {
                     None => (Unit::default_for(meter), Amount::ZERO, vec!["no price".to_owned()]),
                     Some(price) => {
                         let (cost, pricing_steps) = price.cost(range, month);
-                        (price.unit, self.currency.round(cost).ok_or(RateError::TooLarge(month))?, pricing_steps)
+                        (
+                            price.unit,
+                            self.currency.round(cost).ok_or(RateError::TooLarge(month))?,
+                            pricing_steps,
+                        )
                     }
                 };
                 let quantity_and_unit = Some((range.cumulative_end - range.cumulative_start, unit));

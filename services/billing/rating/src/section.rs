@@ -64,7 +64,11 @@ impl<'a> TomlSection<'a> {
 
     /// Creates an error at the line of `key`, or of the section if the key is absent.
     pub(crate) fn error(&self, key: &str, message: impl Into<String>) -> CardError {
-        error_at(self.file_text, self.value(key).map_or(self.byte_offset, |value| value.span().start), message)
+        error_at(
+            self.file_text,
+            self.value(key).map_or(self.byte_offset, |value| value.span().start),
+            message,
+        )
     }
 
     /// Parses an optional value, whether quoted or not.
@@ -103,12 +107,13 @@ impl<'a> TomlSection<'a> {
         description: &'static str,
         keys: &[&str],
     ) -> Result<Vec<Self>, CardError> {
-        let section =
-            |value: &'a Spanned<DeValue<'a>>| match value.get_ref() {
-                DeValue::Table(table) => Self::new(self.file_text, table, value.span().start, description, keys),
-                _ => Err(self
-                    .error(key, format!("`{key}` must be a list of tables with keys such as `{}`", keys[0]))),
-            };
+        let section = |value: &'a Spanned<DeValue<'a>>| match value.get_ref() {
+            DeValue::Table(table) => Self::new(self.file_text, table, value.span().start, description, keys),
+            _ => {
+                Err(self
+                    .error(key, format!("`{key}` must be a list of tables with keys such as `{}`", keys[0])))
+            }
+        };
         match self.value(key) {
             None => Ok(Vec::new()),
             Some(value) => match value.get_ref() {

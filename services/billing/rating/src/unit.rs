@@ -113,7 +113,11 @@ impl Unit {
     pub fn format_quantity(self, counted: Counted, month: Month) -> String {
         let size = self.size(month);
         let decimal_places = if counted < size / 1_000 { 12 } else { 6 };
-        format_decimal(counted / size, scaled(counted % size, 10u128.pow(decimal_places), size), decimal_places)
+        format_decimal(
+            counted / size,
+            scaled(counted % size, 10u128.pow(decimal_places), size),
+            decimal_places,
+        )
     }
 }
 

@@ -125,12 +125,18 @@ impl SinkConfig {
             ),
             "stripe" => {
                 let (url, mapping) = (reader.take_url()?, reader.take_mapping(Some("stripe-customer"))?);
-                Destination::Http(url, HttpKind::Stripe(ServiceMapping { units: reader.take_units()?, ..mapping }))
+                Destination::Http(
+                    url,
+                    HttpKind::Stripe(ServiceMapping { units: reader.take_units()?, ..mapping }),
+                )
             }
-            "lago" => {
-                Destination::Http(reader.take_url()?, HttpKind::Lago(reader.take_mapping(Some("lago-subscription"))?))
+            "lago" => Destination::Http(
+                reader.take_url()?,
+                HttpKind::Lago(reader.take_mapping(Some("lago-subscription"))?),
+            ),
+            "openmeter" => {
+                Destination::Http(reader.take_url()?, HttpKind::OpenMeter(reader.take_mapping(None)?))
             }
-            "openmeter" => Destination::Http(reader.take_url()?, HttpKind::OpenMeter(reader.take_mapping(None)?)),
             "postgres" => Destination::Postgres(reader.take_database()?),
             _ => return Err("kind must be webhook, stripe, lago, openmeter or postgres".to_owned()),
         };
@@ -197,9 +203,15 @@ impl TableReader<'_> {
     }
 
     /// Takes a value that is safe to use unescaped in a file name, a URL or SQL.
-    fn take_identifier(&mut self, key: &'static str, allowed_symbols: &str) -> Result<Option<String>, String> {
+    fn take_identifier(
+        &mut self,
+        key: &'static str,
+        allowed_symbols: &str,
+    ) -> Result<Option<String>, String> {
         let is_allowed = |character: char| {
-            character.is_ascii_lowercase() || character.is_ascii_digit() || allowed_symbols.contains(character)
+            character.is_ascii_lowercase()
+                || character.is_ascii_digit()
+                || allowed_symbols.contains(character)
         };
         self.take(
             key,

@@ -61,7 +61,8 @@ impl Deliverer<'_> {
         next_position: Position,
         rejected_file: &RetryFile,
     ) -> Result<(), ExportPassError> {
-        let (mut eligible_records, mut ineligible_records, mut rejections) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut eligible_records, mut ineligible_records, mut rejections) =
+            (Vec::new(), Vec::new(), Vec::new());
         let (mut sent_count, mut skipped_count, mut unassigned_records) = (0, 0, Vec::new());
         let to_deferred = |record: &Record, reason| DeferredRecord {
             id: record.id.clone(),
@@ -140,7 +141,12 @@ impl Deliverer<'_> {
         Ok(())
     }
 
-    fn commit_position(&mut self, position: Position, sent_count: u64, skipped_count: u64) -> Result<(), ExportPassError> {
+    fn commit_position(
+        &mut self,
+        position: Position,
+        sent_count: u64,
+        skipped_count: u64,
+    ) -> Result<(), ExportPassError> {
         let write_result = self.retry.state_file.update_sink(&self.sink.name, |state| {
             state.position = position.clone();
             state.sent = state.sent.saturating_add(sent_count);

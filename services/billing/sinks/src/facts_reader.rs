@@ -10,7 +10,7 @@ use meridian_wire::{Message as _, v1};
 
 use crate::error::SinkError;
 use crate::ledger::out_of_order_error;
-use crate::source::{UsageSource, StreamExtent, read_chunk};
+use crate::source::{StreamExtent, UsageSource, read_chunk};
 
 #[derive(Default)]
 pub(crate) struct FactsReader {
@@ -25,7 +25,11 @@ impl FactsReader {
         self.ledger.facts()
     }
 
-    pub async fn catch_up(&mut self, source: &impl UsageSource, extent: &StreamExtent) -> Result<(), SinkError> {
+    pub async fn catch_up(
+        &mut self,
+        source: &impl UsageSource,
+        extent: &StreamExtent,
+    ) -> Result<(), SinkError> {
         let merged_origin = Origin::default();
         for (&origin, &end) in &extent.lane_ends {
             let next_offset = self.next_offsets.entry(origin).or_default();

@@ -18,7 +18,7 @@ use crate::record::{Entry, Record, UsageEntry};
 use crate::restore;
 use crate::retry::SinkEvent;
 use crate::retry_file::{DeferredRecord, RetryFile};
-use crate::source::{UsageSource, StreamExtent, read_chunk};
+use crate::source::{StreamExtent, UsageSource, read_chunk};
 
 /// The maximum number of records processed between position writes, including those that need no request.
 const MAX_RECORDS_PER_STEP: usize = 1000;
@@ -93,13 +93,17 @@ impl<'a, S: UsageSource> Follower<'a, S> {
         }
         for (&origin, &lane_end) in &extent.lane_ends {
             if self.deliverer.position.lane(origin).next < lane_end {
-                self.send_restore_adjustments(&extent, RestoreRepair { origin, until: lane_end, done: 0 }).await?;
+                self.send_restore_adjustments(&extent, RestoreRepair { origin, until: lane_end, done: 0 })
+                    .await?;
             }
         }
         let delivered_invoices = self.deliverer.position.invoices;
         let invoices = self.facts_reader.facts().invoices().iter().skip(delivered_invoices);
         let entries: Vec<Entry> = invoices.map(|invoice| Entry::Invoice(invoice.number.clone())).collect();
-        self.send(&extent, &entries, None, |position, through| position.invoices = delivered_invoices + through).await?;
+        self.send(&extent, &entries, None, |position, through| {
+            position.invoices = delivered_invoices + through
+        })
+        .await?;
         let through = self.ledger.sealed_through();
         let retry = &mut self.deliverer.retry;
         retry
@@ -141,12 +145,16 @@ impl<'a, S: UsageSource> Follower<'a, S> {
                 let delivered_count =
                     if offset == lane_position.next { lane_position.done.min(entries.len()) } else { 0 };
                 let lane = |sent_count| match delivered_count + sent_count {
-                    total_sent if total_sent == entries.len() => LanePosition { origin, next: offset.plus(1), done: 0 },
+                    total_sent if total_sent == entries.len() => {
+                        LanePosition { origin, next: offset.plus(1), done: 0 }
+                    }
                     delivered_count => LanePosition { origin, next: offset, done: delivered_count },
                 };
                 let unsent_entries = &entries[delivered_count..];
                 if let Err(error) = self
-                    .send(extent, unsent_entries, None, |position, sent_count| position.set_lane(lane(sent_count)))
+                    .send(extent, unsent_entries, None, |position, sent_count| {
+                        position.set_lane(lane(sent_count))
+                    })
                     .await
                 {
                     // The ledger includes a frame that was not fully delivered, so rebuild it.
@@ -169,7 +177,8 @@ impl<'a, S: UsageSource> Follower<'a, S> {
         repair: RestoreRepair,
     ) -> Result<(), ExportPassError> {
         let RestoreRepair { origin, until, done } = repair;
-        let adjustments = restore::compute_adjustments(self.source, extent, &self.deliverer.position, repair).await;
+        let adjustments =
+            restore::compute_adjustments(self.source, extent, &self.deliverer.position, repair).await;
         let entries: Vec<Entry> =
             adjustments.map_err(ExportPassError::Source)?.into_iter().skip(done).map(Entry::Used).collect();
         let mut next_position = self.deliverer.position.clone();
@@ -202,7 +211,8 @@ impl<'a, S: UsageSource> Follower<'a, S> {
             return Ok(());
         }
         let waiting_records = self.deliverer.unassigned_file.read().map_err(ExportPassError::Fatal)?;
-        let replacement = self.deliverer.unassigned_file.create_replacement().map_err(ExportPassError::Fatal)?;
+        let replacement =
+            self.deliverer.unassigned_file.create_replacement().map_err(ExportPassError::Fatal)?;
         let file = std::mem::replace(&mut self.deliverer.unassigned_file, replacement);
         let resend_result = self.resend(extent, waiting_records, None).await;
         let replacement = std::mem::replace(&mut self.deliverer.unassigned_file, file);
@@ -261,7 +271,11 @@ impl<'a, S: UsageSource> Follower<'a, S> {
     }
 
     /// Builds the record for an entry, waiting until the billing facts with its tenant and region names have arrived.
-    async fn resolve_record(&mut self, extent: &StreamExtent, entry: &Entry) -> Result<Record, ExportPassError> {
+    async fn resolve_record(
+        &mut self,
+        extent: &StreamExtent,
+        entry: &Entry,
+    ) -> Result<Record, ExportPassError> {
         let mut error = None;
         loop {
             if let Some(record) = Record::resolve(entry, &extent.cluster, self.facts_reader.facts()) {

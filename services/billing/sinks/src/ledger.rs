@@ -7,7 +7,7 @@ use meridian_sdk::{SdkError, v1};
 use meridian_types::{Offset, Origin};
 
 use crate::error::SinkError;
-use crate::source::{UsageSource, StreamExtent, read_chunk};
+use crate::source::{StreamExtent, UsageSource, read_chunk};
 
 /// Builds a ledger from `system/usage` up to `cut`, or from everything that the region stores. `watcher` receives each
 /// frame's effects.

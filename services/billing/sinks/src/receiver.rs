@@ -19,7 +19,9 @@ impl Receiver {
     pub fn new(sink: &SinkConfig) -> Result<Self, String> {
         Ok(match &sink.destination {
             Destination::Http(url, kind) => Self::Http(Box::new(HttpReceiver::new(sink, url, kind)?)),
-            Destination::Postgres(database) => Self::Postgres(Box::new(PostgresReceiver::new(sink, database)?)),
+            Destination::Postgres(database) => {
+                Self::Postgres(Box::new(PostgresReceiver::new(sink, database)?))
+            }
         })
     }
 

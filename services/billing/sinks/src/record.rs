@@ -97,7 +97,9 @@ impl Record {
     /// is not known yet.
     pub fn resolve(entry: &Entry, cluster: &str, facts: &Facts) -> Option<Self> {
         let (id, body) = match entry {
-            Entry::Used(usage_entry) => (&usage_entry.id, RecordBody::ResolvedUsage(ResolvedUsage::resolve(usage_entry, facts)?)),
+            Entry::Used(usage_entry) => {
+                (&usage_entry.id, RecordBody::ResolvedUsage(ResolvedUsage::resolve(usage_entry, facts)?))
+            }
             Entry::Invoice(number) => (number, RecordBody::Invoice(facts.invoice(number)?.clone())),
         };
         // The Standard Webhooks signature format joins its fields with `.`, so the id must not contain one.
@@ -139,18 +141,27 @@ impl Record {
 
 impl ResolvedUsage {
     fn resolve(usage_entry: &UsageEntry, facts: &Facts) -> Option<Self> {
-        let (region, tenant) = (facts.region_name(usage_entry.region)?, facts.tenant_name(usage_entry.tenant)?);
-        let organisation_history = facts.billing_owner(usage_entry.tenant, Day::of(usage_entry.from)).and_then(|id| facts.organisation(id));
+        let (region, tenant) =
+            (facts.region_name(usage_entry.region)?, facts.tenant_name(usage_entry.tenant)?);
+        let organisation_history = facts
+            .billing_owner(usage_entry.tenant, Day::of(usage_entry.from))
+            .and_then(|id| facts.organisation(id));
         let mut labels = BTreeMap::from([("project".to_owned(), tenant.to_owned())]);
-        let mut versions = organisation_history.into_iter().flat_map(|organisation_history| organisation_history.versions().iter().rev());
+        let mut versions = organisation_history
+            .into_iter()
+            .flat_map(|organisation_history| organisation_history.versions().iter().rev());
         let last_membership = versions.find_map(|(_, organisation)| {
-            Some((organisation, organisation.tenants.iter().find(|member| member.id == usage_entry.tenant.0)?))
+            Some((
+                organisation,
+                organisation.tenants.iter().find(|member| member.id == usage_entry.tenant.0)?,
+            ))
         });
         if let Some((organisation, member)) = last_membership {
             labels.extend(organisation.labels.clone());
             labels.extend(member.labels.clone());
         }
-        let organisation = organisation_history.map(|organisation_history| organisation_history.newest_version().clone());
+        let organisation =
+            organisation_history.map(|organisation_history| organisation_history.newest_version().clone());
         Some(Self {
             entry: usage_entry.clone(),
             region: region.to_owned(),

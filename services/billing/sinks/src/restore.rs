@@ -13,7 +13,7 @@ use crate::error::SinkError;
 use crate::ledger::build_ledger_to;
 use crate::position::{Position, RestoreRepair};
 use crate::record::UsageEntry;
-use crate::source::{UsageSource, StreamExtent};
+use crate::source::{StreamExtent, UsageSource};
 
 /// Computes the daily usage adjustments caused by frames that arrived late after a region restore. The result depends
 /// only on the arguments, so an interrupted run can recompute it and send the remaining adjustments.

@@ -27,7 +27,12 @@ pub struct RunOptions {
 impl Default for RunOptions {
     fn default() -> Self {
         let seconds = Duration::from_secs;
-        Self { run_once_timeout: None, poll_interval: seconds(5), initial_backoff: seconds(1), max_backoff: seconds(300) }
+        Self {
+            run_once_timeout: None,
+            poll_interval: seconds(5),
+            initial_backoff: seconds(1),
+            max_backoff: seconds(300),
+        }
     }
 }
 
@@ -35,7 +40,8 @@ impl RunOptions {
     /// Returns a random delay between 50% and 100% of the exponential backoff, so that sinks which failed together do
     /// not retry together.
     fn backoff(&self, failure_count: u32, random: u8) -> Duration {
-        let half_delay = self.initial_backoff.saturating_mul(1 << failure_count.min(20)).min(self.max_backoff) / 2;
+        let half_delay =
+            self.initial_backoff.saturating_mul(1 << failure_count.min(20)).min(self.max_backoff) / 2;
         half_delay + half_delay * u32::from(random) / 255
     }
 }
@@ -89,14 +95,15 @@ impl RetryTracker<'_> {
         self.failure_streak = Some((failing_since, failure_count.saturating_add(1)));
         let reason = error.to_string();
         self.state_file.update_sink(self.sink_name, |state| {
-            let failing_since = state.trouble.as_ref().map_or_else(|| SystemClock.now(), |failure| failure.since);
+            let failing_since =
+                state.trouble.as_ref().map_or_else(|| SystemClock.now(), |failure| failure.since);
             state.trouble = Some(SinkFailure { since: failing_since, why: reason.clone() });
         })?;
         let mut random = [u8::MAX];
         // If the random generator fails, `random` stays at its maximum, which selects the full backoff delay.
         let _ = aws_lc_rs::rand::fill(&mut random);
-        let retry_in =
-            self.options.backoff(failure_count, random[0]) + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
+        let retry_in = self.options.backoff(failure_count, random[0])
+            + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
         if self.options.run_once_timeout.is_some_and(|timeout| failing_since.elapsed() + retry_in > timeout) {
             return Err(error);
         }

@@ -13,7 +13,7 @@ use crate::follower::Follower;
 use crate::receiver::Receiver;
 use crate::retry::{RetryTracker, RunOptions, SinkEvent};
 use crate::retry_file::RetryFile;
-use crate::source::{UsageSource, StreamExtent, read_chunk};
+use crate::source::{StreamExtent, UsageSource, read_chunk};
 use crate::state::{SinkFailure, State, StateFile};
 
 /// Runs the sinks concurrently. The future may be dropped at any time, because the next run resends what was in flight.
@@ -29,9 +29,16 @@ pub async fn run(
     for sink in &config.sinks {
         let receiver = Receiver::new(sink)
             .map_err(|reason| SinkError::Input(format!("sink {}: {reason}", sink.name)))?;
-        let retry = RetryTracker { sink_name: &sink.name, state_file: &state_file, options, listener, failure_streak: None };
+        let retry = RetryTracker {
+            sink_name: &sink.name,
+            state_file: &state_file,
+            options,
+            listener,
+            failure_streak: None,
+        };
         let unassigned_file = RetryFile::for_unassigned(state_file.path(), &sink.name);
-        let deliverer = Deliverer { sink, receiver, retry, position: state_file.position(&sink.name), unassigned_file };
+        let deliverer =
+            Deliverer { sink, receiver, retry, position: state_file.position(&sink.name), unassigned_file };
         followers.push(async move {
             let result = Box::pin(Follower::new(source, deliverer).follow()).await;
             match (result, options.run_once_timeout) {

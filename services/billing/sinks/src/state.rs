@@ -56,7 +56,9 @@ impl State {
                      Without a state file, all records are sent again"
                 ))
             })?,
-            Err(error) if error.kind() == ErrorKind::NotFound => Self { version: STATE_FILE_VERSION, ..Self::default() },
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                Self { version: STATE_FILE_VERSION, ..Self::default() }
+            }
             Err(error) => return Err(SinkError::file(path, &error)),
         };
         if state.version != STATE_FILE_VERSION {
@@ -136,7 +138,8 @@ impl StateFile {
         change(&mut state);
         if state != *self.state.borrow() {
             let bytes = serde_json::to_vec_pretty(&state).map_err(std::io::Error::from);
-            let write_result = bytes.and_then(|bytes| meridian_files::replace(&self.path, &bytes, ReadAccess::Owner));
+            let write_result =
+                bytes.and_then(|bytes| meridian_files::replace(&self.path, &bytes, ReadAccess::Owner));
             write_result.map_err(|error| SinkError::file(&self.path, &error))?;
             self.state.replace(state);
         }

@@ -48,13 +48,20 @@ pub struct InvoiceArgs {
 }
 
 /// Returns the usage ledger of a backup, and the month in which the backup was created.
-async fn load_ledger(location_args: &LocationArgs, backup_number: Option<u64>) -> Result<(Ledger, Month), Failure> {
+async fn load_ledger(
+    location_args: &LocationArgs,
+    backup_number: Option<u64>,
+) -> Result<(Ledger, Month), Failure> {
     let (mut ledger, mut result) = (Ledger::default(), Ok(()));
-    let created_at = meridian_backup::read_usage(&location_args.location()?, backup_number, &mut |origin, offset, frame| {
-        if result.is_ok() {
-            result = ledger.apply(origin, offset, frame);
-        }
-    })
+    let created_at = meridian_backup::read_usage(
+        &location_args.location()?,
+        backup_number,
+        &mut |origin, offset, frame| {
+            if result.is_ok() {
+                result = ledger.apply(origin, offset, frame);
+            }
+        },
+    )
     .await
     .map_err(to_failure)?;
     result.map_err(|OutOfOrderError { origin, later }| {

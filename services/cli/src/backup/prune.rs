@@ -79,8 +79,7 @@ fn render_plan(plan: &PrunePlan) -> Page {
         "{:>6}  {:<20}  {:<12} {:>8} {:>14}",
         "BACKUP", "STARTED", "REGION", "STREAMS", "EVENTS"
     ));
-    for BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } in &plan.backups
-    {
+    for BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } in &plan.backups {
         page.line(format_args!(
             "{number:>6}  {:<20}  {region:<12} {:>8} {:>14}  {}{}",
             timestamp::format_utc(*begun_at_ms),

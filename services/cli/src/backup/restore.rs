@@ -72,12 +72,14 @@ pub async fn run(args: Args) -> Outcome {
         if *region == topology.region {
             region_clients.insert(region.clone(), client.clone());
         } else if !endpoints.is_empty() {
-            region_clients.insert(region.clone(), args.target.cluster.other_region_client(region, endpoints, timeout)?);
+            region_clients
+                .insert(region.clone(), args.target.cluster.other_region_client(region, endpoints, timeout)?);
         }
     }
-    let summary = meridian_backup::restore(&plan, &client, &region_clients, timeout, &progress_printer("restored"))
-        .await
-        .map_err(to_failure)?;
+    let summary =
+        meridian_backup::restore(&plan, &client, &region_clients, timeout, &progress_printer("restored"))
+            .await
+            .map_err(to_failure)?;
     let has_failed = !summary.damaged_streams.is_empty()
         || !summary.oversized_event_streams.is_empty()
         || !summary.rejection_messages.is_empty()
@@ -173,7 +175,16 @@ fn findings_json(findings: &[Finding]) -> Vec<Value> {
 }
 
 /// Prints everything that was not fully restored, and how to proceed.
-fn print_warnings(RestoreSummary { skipped_streams, damaged_streams, oversized_event_streams, rejection_messages, groups, .. }: &RestoreSummary) {
+fn print_warnings(
+    RestoreSummary {
+        skipped_streams,
+        damaged_streams,
+        oversized_event_streams,
+        rejection_messages,
+        groups,
+        ..
+    }: &RestoreSummary,
+) {
     for (group, events) in &groups.redelivered_events {
         let events = human::events(*events);
         eprintln!(
@@ -211,14 +222,16 @@ fn print_warnings(RestoreSummary { skipped_streams, damaged_streams, oversized_e
 fn check_retention(plan: &RestorePlan) -> Result<(), Failure> {
     let short_retention_streams = plan.streams.iter().filter(|planned_stream| {
         matches!(planned_stream.state, StreamState::Empty | StreamState::Partial(_))
-            && planned_stream
-                .existing_settings
-                .as_ref()
-                .is_some_and(|existing_settings| stream::shortens_retention(&planned_stream.settings, existing_settings))
+            && planned_stream.existing_settings.as_ref().is_some_and(|existing_settings| {
+                stream::shortens_retention(&planned_stream.settings, existing_settings)
+            })
     });
     let commands: Vec<String> = short_retention_streams
         .map(|planned_stream| {
-            format!("meridian stream update {} --tenant {} --no-retention", planned_stream.name, planned_stream.tenant)
+            format!(
+                "meridian stream update {} --tenant {} --no-retention",
+                planned_stream.name, planned_stream.tenant
+            )
         })
         .collect();
     if commands.is_empty() {

@@ -75,7 +75,8 @@ pub fn nodes() -> Vec<CompletionCandidate> {
 
 /// Returns the service accounts, the only principals that can be listed. Listing requires permission to manage them.
 pub fn principals() -> Vec<CompletionCandidate> {
-    let accounts = query_cluster(|_, client| async move { Ok(client.admin().list_service_accounts().await?) });
+    let accounts =
+        query_cluster(|_, client| async move { Ok(client.admin().list_service_accounts().await?) });
     let to_candidate = |account: ServiceAccount| {
         let description = Some(account.description).filter(|description| !description.is_empty());
         CompletionCandidate::new(account.name).help(description.map(Into::into))
@@ -89,7 +90,8 @@ pub fn tenants() -> Vec<CompletionCandidate> {
 }
 
 pub fn organisations() -> Vec<CompletionCandidate> {
-    let organisations = query_cluster(|_, client| async move { Ok(client.admin().list_organisations().await?) });
+    let organisations =
+        query_cluster(|_, client| async move { Ok(client.admin().list_organisations().await?) });
     organisations.into_iter().map(|organisation| CompletionCandidate::new(organisation.name)).collect()
 }
 

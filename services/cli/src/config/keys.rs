@@ -82,7 +82,11 @@ fn add_section(
     sections: &mut Vec<ConfigSection>,
 ) {
     let is_required = |name: &str| {
-        de_schema["required"].as_array().into_iter().flatten().any(|is_required| is_required.as_str() == Some(name))
+        de_schema["required"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|is_required| is_required.as_str() == Some(name))
     };
     let map_value_schema = &de_schema["additionalProperties"];
     let mut section = ConfigSection {

@@ -150,8 +150,8 @@ mod tests {
     fn check_validates_local_tls_files() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.toml");
-        let text =
-            render_example().replace("replace with the output of uuidgen", "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001");
+        let text = render_example()
+            .replace("replace with the output of uuidgen", "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001");
         std::fs::write(&file, text.replace("#admin_cert", "admin_cert").replace("#admin_key", "admin_key"))
             .unwrap();
         assert_eq!(validate(&file), Vec::<String>::new(), "the files may be on another machine");
@@ -178,6 +178,9 @@ mod tests {
     #[test]
     fn comments_are_wrapped() {
         let text = wrap_comment(&["word"; 40].join(" "));
-        assert!(text.lines().count() == 3 && text.lines().all(|line| line.len() <= COMMENT_WIDTH_COLUMNS), "{text}");
+        assert!(
+            text.lines().count() == 3 && text.lines().all(|line| line.len() <= COMMENT_WIDTH_COLUMNS),
+            "{text}"
+        );
     }
 }

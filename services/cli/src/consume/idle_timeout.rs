@@ -37,9 +37,10 @@ fn timeout_failure(quotas: &[v1::QuotaStanding], idle_time: Duration) -> Failure
         Some(human::escape(&format!("{subject} has reached its quota ({limit})")))
     });
     let (exit, reason) = match quota_message {
-        Some(quota_message) => {
-            (Exit::Rejected, format!("because {quota_message}. Check `meridian quota list`, or increase --timeout"))
-        }
+        Some(quota_message) => (
+            Exit::Rejected,
+            format!("because {quota_message}. Check `meridian quota list`, or increase --timeout"),
+        ),
         // No quota was reached, so the region may have lost its majority. Its nodes then serve stored events, but
         // cannot confirm the end of the stream.
         None => (
@@ -70,7 +71,13 @@ mod tests {
             )
         };
         let throttled_failure = failure_for("egress_bytes_per_second");
-        assert!(throttled_failure.message.contains("tenant:shop has reached its quota (egress_"), "{throttled_failure:?}");
-        assert_eq!([throttled_failure.exit, failure_for("streams").exit], [Exit::Rejected, Exit::Unreachable]);
+        assert!(
+            throttled_failure.message.contains("tenant:shop has reached its quota (egress_"),
+            "{throttled_failure:?}"
+        );
+        assert_eq!(
+            [throttled_failure.exit, failure_for("streams").exit],
+            [Exit::Rejected, Exit::Unreachable]
+        );
     }
 }

@@ -45,8 +45,14 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     let join_result = client.group_consumer(&args.stream, group, options).await;
     let mut consumer = suggest::for_stream(&client.admin(), &args.stream, join_result).await?;
     let stalled_transactions = consumer.stalled_transactions();
-    let read_future =
-        Box::pin(read_and_print(args, group, end_cursor.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
+    let read_future = Box::pin(read_and_print(
+        args,
+        group,
+        end_cursor.as_ref().map(EndOffsets::new),
+        &mut consumer,
+        &mut printer,
+        &signals,
+    ));
     let result = open_transactions::with_reporting(
         &client,
         &args.stream,
@@ -128,7 +134,8 @@ impl EndOffsets {
         // Treat a partition without lag as finished. The cursor alone is not enough, because it does not advance over
         // events deleted before they were read.
         let has_no_lag = |row: &&v1::GroupPartition| row.lag.as_ref().is_some_and(|lag| lag.events == 0);
-        let finished_partitions: HashSet<u32> = group.partitions.iter().filter(has_no_lag).map(|row| row.partition).collect();
+        let finished_partitions: HashSet<u32> =
+            group.partitions.iter().filter(has_no_lag).map(|row| row.partition).collect();
         let cursor = Cursor::from_bytes(&group.cursor).ok();
         self.0.retain(|lane, next_offset| {
             let is_passed = cursor.as_ref().is_some_and(|cursor| {
@@ -204,7 +211,8 @@ mod tests {
         assert!(end_offsets.is_reached(), "its events were dropped");
 
         let mut end_offsets = EndOffsets::new(&cursor(7, &[(0, 10)]));
-        let without_cursor = v1::Group { cursor: Default::default(), ..group_with_lag(&cursor(7, &[]), [10, 0, 0]) };
+        let without_cursor =
+            v1::Group { cursor: Default::default(), ..group_with_lag(&cursor(7, &[]), [10, 0, 0]) };
         end_offsets.advance_to_group(&without_cursor);
         assert!(!end_offsets.is_reached(), "another region has the group, and does not report its position");
         end_offsets.advance_to_group(&group_with_lag(&cursor(9, &[]), [1, 0, 0]));

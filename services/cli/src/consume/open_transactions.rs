@@ -45,8 +45,14 @@ async fn print_blocking_transactions(client: &Client, stream: &str, end_cursor: 
 }
 
 /// Returns one message for each open transaction that started before `end_cursor`.
-fn format_notices(open_transactions: &[(Lane, Offset)], end_cursor: &Cursor, regions: &RegionNames) -> Vec<String> {
-    let blocking_transactions = open_transactions.iter().filter(|(lane, first_offset)| *first_offset < end_cursor.next(lane.origin, lane.partition));
+fn format_notices(
+    open_transactions: &[(Lane, Offset)],
+    end_cursor: &Cursor,
+    regions: &RegionNames,
+) -> Vec<String> {
+    let blocking_transactions = open_transactions
+        .iter()
+        .filter(|(lane, first_offset)| *first_offset < end_cursor.next(lane.origin, lane.partition));
     let lines = blocking_transactions.map(|(Lane { partition, origin, .. }, first_offset)| {
         let region = regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
         format!(

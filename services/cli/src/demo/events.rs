@@ -28,7 +28,11 @@ enum SourceKind {
 impl EventSource {
     /// Creates a source from a file. The file is read once here, so that an invalid line is reported before anything is
     /// published.
-    pub async fn from_file(path: &Path, key_field: Option<String>, region_count: usize) -> Result<Self, Failure> {
+    pub async fn from_file(
+        path: &Path,
+        key_field: Option<String>,
+        region_count: usize,
+    ) -> Result<Self, Failure> {
         let mut events_per_region = vec![0; region_count];
         let mut lines = Input::open(path)?.spawn_reader(read_options(&key_field));
         while let Some(chunk) = lines.recv().await {
@@ -43,13 +47,18 @@ impl EventSource {
                 "{description} has fewer than 100 events; the demo needs at least 100"
             )));
         }
-        Ok(Self { description, events_per_region, kind: SourceKind::File { path: path.to_owned(), key_field } })
+        Ok(Self {
+            description,
+            events_per_region,
+            kind: SourceKind::File { path: path.to_owned(), key_field },
+        })
     }
 
     /// Creates a source of `total` generated events, split evenly between the regions.
     pub fn generated(total: u64, region_count: usize) -> Self {
         let region_count = region_count as u64;
-        let events_per_region = (0..region_count).map(|i| total / region_count + u64::from(i < total % region_count)).collect();
+        let events_per_region =
+            (0..region_count).map(|i| total / region_count + u64::from(i < total % region_count)).collect();
         Self { description: "a simulated shop".to_owned(), events_per_region, kind: SourceKind::Generated }
     }
 
@@ -62,9 +71,10 @@ impl EventSource {
                 region,
                 region_count: self.events_per_region.len(),
             }),
-            SourceKind::Generated => {
-                Ok(RegionEvents::Generated(OrderGenerator::new(name, region as u64), self.events_per_region[region]))
-            }
+            SourceKind::Generated => Ok(RegionEvents::Generated(
+                OrderGenerator::new(name, region as u64),
+                self.events_per_region[region],
+            )),
         }
     }
 }
@@ -109,7 +119,10 @@ impl RegionEvents {
 }
 
 fn read_options(key_field: &Option<String>) -> ReadOptions {
-    ReadOptions { fields: FieldNames { key_field: key_field.clone(), time_field: None }, ..ReadOptions::default() }
+    ReadOptions {
+        fields: FieldNames { key_field: key_field.clone(), time_field: None },
+        ..ReadOptions::default()
+    }
 }
 
 fn parse_failure(path: &Path, error: &InputError) -> Failure {
@@ -180,7 +193,11 @@ impl OrderGenerator {
             self.open_orders[index].3 += 1;
         }
         self.event_count += 1;
-        InputEvent { line_number: self.event_count, event_number: self.event_count, event: Event::new(value).with_key(key) }
+        InputEvent {
+            line_number: self.event_count,
+            event_number: self.event_count,
+            event: Event::new(value).with_key(key),
+        }
     }
 }
 

@@ -99,7 +99,10 @@ struct Demo {
 impl Demo {
     async fn run(args: &Args, source: EventSource, dir: &Path) -> Outcome {
         let screen = Arc::new(ProgressDisplay::new());
-        screen.println(format!("starting regions {} with a simulated WAN: {WAN_ROUND_TRIPS}", REGIONS.join(", ")));
+        screen.println(format!(
+            "starting regions {} with a simulated WAN: {WAN_ROUND_TRIPS}",
+            REGIONS.join(", ")
+        ));
         let cluster = start_cluster(dir, &screen).await?;
         if let Some(address) = dev::console_address(&cluster) {
             screen.println(format!("watch it in a browser: {address}"));
@@ -126,8 +129,13 @@ impl Demo {
         ));
         self.screen.start_progress(total_events, &REGIONS);
         let publishers = Publishers::start(&self.clients, &source, STREAM, args.pace);
-        let monitor =
-            watch::start(&self.clients, STREAM, &REGIONS, Arc::clone(&self.screen), publishers.ack_counters());
+        let monitor = watch::start(
+            &self.clients,
+            STREAM,
+            &REGIONS,
+            Arc::clone(&self.screen),
+            publishers.ack_counters(),
+        );
         let failover_result = self.kill_and_restart(&publishers, total_events).await;
         let publish_result = match failover_result {
             Ok(()) => publishers.finish().await,
@@ -170,7 +178,8 @@ impl Demo {
         if too_fast_links.is_empty() {
             return Ok(());
         }
-        let message = format!("measured round trip is shorter than configured: {}", too_fast_links.join(", "));
+        let message =
+            format!("measured round trip is shorter than configured: {}", too_fast_links.join(", "));
         Err(Failure { exit: Exit::CheckFailed, message })
     }
 
@@ -188,10 +197,12 @@ impl Demo {
         ));
 
         let surviving_total = |acked: &[u64]| sum_except(acked, killed_index);
-        let target_acked = (surviving_total(&acked_before_kill) + total_events / 20).min(surviving_total(publishers.events_per_region()));
+        let target_acked = (surviving_total(&acked_before_kill) + total_events / 20)
+            .min(surviving_total(publishers.events_per_region()));
         publishers.wait_until(STEP_TIMEOUT, |acked| surviving_total(acked) >= target_acked).await?;
         tokio::time::sleep_until(killed_at + MIN_DOWNTIME).await;
-        let acked_while_down = surviving_total(&publishers.acked_counts()) - surviving_total(&acked_before_kill);
+        let acked_while_down =
+            surviving_total(&publishers.acked_counts()) - surviving_total(&acked_before_kill);
         self.screen.println(format!(
             "after {}, the other two regions have acknowledged another {}; restarting {node}",
             human::time(killed_at.elapsed()),
@@ -217,7 +228,8 @@ impl Demo {
                 return Ok(());
             }
             if started_at.elapsed() > STEP_TIMEOUT {
-                let stored_events: Vec<_> = stored_events.iter().map(|events| human::count(*events)).collect();
+                let stored_events: Vec<_> =
+                    stored_events.iter().map(|events| human::count(*events)).collect();
                 let message = format!(
                     "timed out waiting for mirroring: the regions have stored {} events; expected {} in each",
                     stored_events.join(", "),
@@ -266,7 +278,9 @@ fn sum_except(acked: &[u64], excluded_index: usize) -> u64 {
 }
 
 fn wan_table() -> Result<WanTable, Failure> {
-    WAN_ROUND_TRIPS.parse().map_err(|error: meridian_node::config::WanError| Failure::input(error.to_string()))
+    WAN_ROUND_TRIPS
+        .parse()
+        .map_err(|error: meridian_node::config::WanError| Failure::input(error.to_string()))
 }
 
 fn region_names() -> Result<Vec<RegionName>, Failure> {

@@ -56,7 +56,8 @@ impl ProgressDisplay {
             line
         });
         let region_lines = region_lines.collect();
-        *self.inner.lock() = Some(Inner { total_events, acked_bar, region_lines, last_printed_at: Instant::now() });
+        *self.inner.lock() =
+            Some(Inner { total_events, acked_bar, region_lines, last_printed_at: Instant::now() });
     }
 
     /// Updates the acknowledged event count and the status line of each region.

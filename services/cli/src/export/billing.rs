@@ -5,7 +5,7 @@ use meridian_sdk::{Admin, Resource, v1};
 use meridian_terminal::exit::Failure;
 use meridian_types::TenantName;
 
-use super::hcl::{ResourceBlock, HclDocument, HclValue};
+use super::hcl::{HclDocument, HclValue, ResourceBlock};
 
 /// A resource with a Terraform representation.
 trait Export: Resource {
@@ -43,8 +43,9 @@ fn principal_ref(document: &HclDocument, name: &str) -> Option<HclValue> {
 
 impl Export for v1::RateCard {
     fn add_to(self, document: &mut HclDocument) {
-        let block =
-            ResourceBlock::new().with("name", HclValue::text(&self.name)).with("text", HclValue::Multiline(self.text));
+        let block = ResourceBlock::new()
+            .with("name", HclValue::text(&self.name))
+            .with("text", HclValue::Multiline(self.text));
         document.add("meridian_rate_card", &self.name, &self.name, block);
     }
 }
@@ -84,7 +85,10 @@ impl Export for v1::Budget {
             .with("name", HclValue::text(&name))
             .with("amount", HclValue::Text(amount))
             .with_optional("thresholds", (!thresholds.is_empty()).then_some(HclValue::List(thresholds)))
-            .with_optional("labels", (!labels.is_empty()).then(|| HclValue::Map(labels.into_iter().collect())));
+            .with_optional(
+                "labels",
+                (!labels.is_empty()).then(|| HclValue::Map(labels.into_iter().collect())),
+            );
         document.add(
             "meridian_budget",
             &format!("{organisation}_{name}"),

@@ -7,7 +7,7 @@ use meridian_terminal::exit::Failure;
 use meridian_terminal::suggest::HasReason as _;
 use meridian_types::TenantName;
 
-use super::hcl::{ResourceBlock, HclDocument, HclValue};
+use super::hcl::{HclDocument, HclValue, ResourceBlock};
 
 /// Maximum number of groups fetched concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;

@@ -47,17 +47,21 @@ impl HclValue {
             Self::List(values) => {
                 format!("[{}]", values.iter().map(Self::render).collect::<Vec<_>>().join(", "))
             }
-            Self::Map(entries) => {
-                render_multiline_map(entries.iter().map(|(key, value)| (quote_string(key), quote_string(value))))
-            }
+            Self::Map(entries) => render_multiline_map(
+                entries.iter().map(|(key, value)| (quote_string(key), quote_string(value))),
+            ),
             Self::Objects(objects) => render_multiline_map(objects.iter().map(|(key, fields)| {
-                (quote_string(key), render_inline_map(fields.iter().map(|(name, number)| format!("{name} = {number}"))))
+                (
+                    quote_string(key),
+                    render_inline_map(fields.iter().map(|(name, number)| format!("{name} = {number}"))),
+                )
             })),
             Self::LabelledObjects(objects) => render_multiline_map(objects.iter().map(|(key, labels)| {
                 let key =
                     if matches!(key, Self::Text(_)) { key.render() } else { format!("({})", key.render()) };
-                let entries =
-                    labels.iter().map(|(key, value)| format!("{} = {}", quote_string(key), quote_string(value)));
+                let entries = labels
+                    .iter()
+                    .map(|(key, value)| format!("{} = {}", quote_string(key), quote_string(value)));
                 let labels = (!labels.is_empty()).then(|| format!("labels = {}", render_inline_map(entries)));
                 (key, render_inline_map(labels.into_iter()))
             })),
@@ -117,7 +121,14 @@ impl HclDocument {
 
     /// Returns a reference to an attribute of the resource added under `id`, followed by `suffix`. Falls back to the
     /// literal `text` if there is no such resource.
-    pub(super) fn reference(&self, kind: &str, id: &str, attribute: &str, text: &str, suffix: &str) -> HclValue {
+    pub(super) fn reference(
+        &self,
+        kind: &str,
+        id: &str,
+        attribute: &str,
+        text: &str,
+        suffix: &str,
+    ) -> HclValue {
         let has_kind =
             |address: &str| address.split_once('.').is_some_and(|(address_kind, _)| address_kind == kind);
         match self.import_ids.iter().find(|(address, import_id)| *import_id == id && has_kind(address)) {

@@ -15,7 +15,7 @@ use meridian_types::TenantName;
 
 use self::billing::add_billing;
 use self::groups::add_groups;
-use self::hcl::{ResourceBlock, HclDocument, HclValue};
+use self::hcl::{HclDocument, HclValue, ResourceBlock};
 
 /// Arguments for `meridian export`.
 #[derive(Debug, clap::Args)]
@@ -82,9 +82,12 @@ pub async fn run(args: Args) -> Outcome {
             home_tenants => home_tenants?,
         };
         for account in admin.list_service_accounts().await? {
-            let home_tenant = home_tenants.iter().find(|home_tenant| home_tenant.principal == account.name && !home_tenant.automatic);
-            let home_tenant = home_tenant
-                .map(|home_tenant| document.reference("meridian_tenant", &home_tenant.tenant, "name", &home_tenant.tenant, ""));
+            let home_tenant = home_tenants
+                .iter()
+                .find(|home_tenant| home_tenant.principal == account.name && !home_tenant.automatic);
+            let home_tenant = home_tenant.map(|home_tenant| {
+                document.reference("meridian_tenant", &home_tenant.tenant, "name", &home_tenant.tenant, "")
+            });
             let name = account.name.trim_start_matches("service:");
             let description = (!account.description.is_empty()).then(|| HclValue::text(&account.description));
             let block = ResourceBlock::new()
@@ -121,7 +124,11 @@ async fn region_admin(args: &Args, name: &str, tenant: &TenantName) -> Result<Ad
     let regions = args.target.tenant_region_clients(tenant.clone(), args.timeout).await?;
     let names: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
     let unknown_region_error = suggest::unknown_region_error(name, &names);
-    regions.into_iter().find(|region| region.name == name).map(|region| region.admin).ok_or(unknown_region_error)
+    regions
+        .into_iter()
+        .find(|region| region.name == name)
+        .map(|region| region.admin)
+        .ok_or(unknown_region_error)
 }
 
 /// Converts a limit to its Terraform value, in which -1 means unlimited.
@@ -150,8 +157,14 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
             .with("tenant", tenant_ref)
             .with("name", HclValue::text(&name))
             .with("partitions", HclValue::Number(settings.partitions.into()))
-            .with_optional("retention_ms", settings.retention_ms.map(to_terraform_limit).map(HclValue::Number))
-            .with_optional("retention_bytes", settings.retention_bytes.map(to_terraform_limit).map(HclValue::Number))
+            .with_optional(
+                "retention_ms",
+                settings.retention_ms.map(to_terraform_limit).map(HclValue::Number),
+            )
+            .with_optional(
+                "retention_bytes",
+                settings.retention_bytes.map(to_terraform_limit).map(HclValue::Number),
+            )
             .with_optional(
                 "min_regions",
                 (settings.min_regions > 0).then_some(HclValue::Number(settings.min_regions.into())),

@@ -126,7 +126,8 @@ impl GroupView {
                 self.write_workers(&mut page);
             }
             None => {
-                let last_commit_time = self.committed_at_ms.map_or_else(|| "never".to_owned(), timestamp::format_utc);
+                let last_commit_time =
+                    self.committed_at_ms.map_or_else(|| "never".to_owned(), timestamp::format_utc);
                 page.line(format_args!(
                     "group:       {} of stream {} (tenant {})",
                     self.group, self.stream, self.tenant
@@ -148,7 +149,8 @@ impl GroupView {
 
     fn write_partitions(&self, page: &mut Page) {
         // Workers share events instead of partitions, so a queue has no member column.
-        let member_cell = |name: &str| if self.queue.is_some() { String::new() } else { format!("{name:<8} ") };
+        let member_cell =
+            |name: &str| if self.queue.is_some() { String::new() } else { format!("{name:<8} ") };
         page.line(format_args!(
             "{:>9}  {}{:>12} {:>12} {:>9}  NEXT OFFSETS",
             "PARTITION",
@@ -158,8 +160,11 @@ impl GroupView {
             "OLDEST"
         ));
         for row in &self.partitions {
-            let next_offsets: Vec<String> =
-                row.next.iter().map(|(region, next_offsets)| format!("{region} {}", human::count(*next_offsets))).collect();
+            let next_offsets: Vec<String> = row
+                .next
+                .iter()
+                .map(|(region, next_offsets)| format!("{region} {}", human::count(*next_offsets)))
+                .collect();
             page.line(format_args!(
                 "{:>9}  {}{:>12} {:>12} {:>9}  {}",
                 row.partition,

@@ -169,12 +169,17 @@ async fn fetch_lags(regions: &[RegionClient], rows: &mut [GroupRow]) -> bool {
 
 fn render_page(rows: &[GroupRow], with_lag: bool) -> output::Page {
     let mut page = output::Page::default();
-    let mut add_row =
-        |stream: &str, group: &str, kind: &str, scope: &str, active_region: &str, members: &str, trailing_columns: &str| {
-            page.line(format_args!(
+    let mut add_row = |stream: &str,
+                       group: &str,
+                       kind: &str,
+                       scope: &str,
+                       active_region: &str,
+                       members: &str,
+                       trailing_columns: &str| {
+        page.line(format_args!(
                 "{stream:<24} {group:<24} {kind:<5} {scope:<7} {active_region:<13} {members:>7}  {trailing_columns}"
             ));
-        };
+    };
     let lag_columns = |events: &str, age: &str, catch_up: &str, dead_letters: &str| {
         format!("{events:>12} {age:>9} {catch_up:>9} {dead_letters:>9}")
     };
@@ -186,7 +191,12 @@ fn render_page(rows: &[GroupRow], with_lag: bool) -> output::Page {
         let members = row.members.map_or_else(|| "-".to_owned(), |members| members.to_string());
         let dead_letters = row.dead.map_or_else(|| "-".to_owned(), human::count);
         let trailing_columns = match row.lag {
-            Some(lag) => lag_columns(&human::count(lag.events), &lag.format_age(), &lag.format_catch_up_time(), &dead_letters),
+            Some(lag) => lag_columns(
+                &human::count(lag.events),
+                &lag.format_age(),
+                &lag.format_catch_up_time(),
+                &dead_letters,
+            ),
             None if with_lag => lag_columns("?", "?", "?", "?"),
             None => row.committed_at_ms.map_or_else(|| no_commit_text.to_owned(), timestamp::format_utc),
         };

@@ -184,7 +184,9 @@ pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
         }
     }
     match admin.delete_group(stream, group).await {
-        Err(error) if is_ignorable_not_found(&error) => eprintln!("{kind} {group} of stream {stream} does not exist"),
+        Err(error) if is_ignorable_not_found(&error) => {
+            eprintln!("{kind} {group} of stream {stream} does not exist")
+        }
         result => {
             suggest::for_group(&admin, stream, group, result).await?;
             eprintln!("deleted {kind} {group} of stream {stream}");

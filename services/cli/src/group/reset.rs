@@ -90,7 +90,12 @@ fn undo_cursor(plan: &ResetGroupResponse) -> Option<String> {
 }
 
 /// Asks for confirmation if events would be skipped and `--yes` was not given.
-fn confirm_skipping(plan: &ResetGroupResponse, group_label: &str, stream: &str, assume_yes: bool) -> Result<(), Failure> {
+fn confirm_skipping(
+    plan: &ResetGroupResponse,
+    group_label: &str,
+    stream: &str,
+    assume_yes: bool,
+) -> Result<(), Failure> {
     if plan.skipped == 0 || assume_yes {
         return Ok(());
     }
@@ -138,7 +143,12 @@ mod tests {
         let previous_cursor = Cursor::start(StreamId(7));
         let undo = |again, skipped| {
             let previous_cursor = previous_cursor.to_bytes().into();
-            undo_cursor(&ResetGroupResponse { again, skipped, before: previous_cursor, ..ResetGroupResponse::default() })
+            undo_cursor(&ResetGroupResponse {
+                again,
+                skipped,
+                before: previous_cursor,
+                ..ResetGroupResponse::default()
+            })
         };
         let position = undo(0, 3).map(|position| parse_start_position(&position));
         assert_eq!(position, Some(Ok(StartFrom::Cursor(previous_cursor.clone()))));

@@ -99,7 +99,12 @@ impl GroupSelector {
 
     /// Fails if `existing_group` is a queue where a group is expected, or the reverse. The error suggests the matching
     /// command.
-    pub fn check_kind(&self, kind: GroupKind, existing_group: &v1::Group, subcommand: &str) -> Result<(), Failure> {
+    pub fn check_kind(
+        &self,
+        kind: GroupKind,
+        existing_group: &v1::Group,
+        subcommand: &str,
+    ) -> Result<(), Failure> {
         let (actual_kind, description) = match existing_group.queue {
             Some(_) => (GroupKind::Queue, "work queue"),
             None => (GroupKind::Group, "consumer group"),
@@ -130,7 +135,8 @@ mod tests {
             (GroupKind::Queue, &queue, &group, "billing is a consumer group", "`meridian group delete`"),
         ] {
             assert!(selector.check_kind(kind, matching_group, "delete").is_ok(), "{kind}");
-            let Failure { exit, message } = selector.check_kind(kind, mismatched_group, "delete").unwrap_err();
+            let Failure { exit, message } =
+                selector.check_kind(kind, mismatched_group, "delete").unwrap_err();
             assert_eq!(exit, Exit::Rejected);
             assert!(message.contains(description) && message.contains(suggestion), "{message}");
         }

@@ -90,7 +90,9 @@ fn parse_topic(text: &str) -> Result<String, &'static str> {
 fn collect_renames(pairs: Vec<(String, StreamName)>) -> Result<BTreeMap<String, StreamName>, ImportError> {
     let mut renames = BTreeMap::new();
     for (topic, stream) in pairs {
-        if let Some(previous_stream) = renames.insert(topic.clone(), stream.clone()).filter(|previous_stream| *previous_stream != stream) {
+        if let Some(previous_stream) =
+            renames.insert(topic.clone(), stream.clone()).filter(|previous_stream| *previous_stream != stream)
+        {
             return Err(ImportError::Input(format!(
                 "--rename maps topic {topic} to two streams, {previous_stream} and {stream}: specify only one"
             )));
@@ -142,7 +144,8 @@ async fn run_import(args: Args, slot: &mut Option<Import>, reporter: &mut Import
         deleted_events: args.skip_dropped,
         assume_import_only: args.only_copies,
     };
-    let plan = ImportPlan::new(settings, selection, skip_options, client, args.timeout).await.map_err(to_failure)?;
+    let plan =
+        ImportPlan::new(settings, selection, skip_options, client, args.timeout).await.map_err(to_failure)?;
     plan.take_warnings().iter().for_each(|warning| eprintln!("meridian: {warning}"));
     if args.dry_run {
         return report::print_plan(&plan, args.json);

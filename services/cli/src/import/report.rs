@@ -61,8 +61,15 @@ impl ImportReporter {
         if self.as_json {
             output::json(&to_json(final_progress))?;
         } else {
-            status_changes(None, final_progress).into_iter().take(final_progress.groups.len()).try_for_each(output::line)?;
-            output::line(format_args!("caught up: {}{}", format_totals(final_progress), format_skipped_topics(final_progress)))?;
+            status_changes(None, final_progress)
+                .into_iter()
+                .take(final_progress.groups.len())
+                .try_for_each(output::line)?;
+            output::line(format_args!(
+                "caught up: {}{}",
+                format_totals(final_progress),
+                format_skipped_topics(final_progress)
+            ))?;
         }
         Ok(exit_code(final_progress))
     }
@@ -74,9 +81,13 @@ impl ImportReporter {
             final_progress.phase == Phase::Drained && self.last_error.is_none() && !self.until_caught_up
         };
         match self.last_progress.as_ref().filter(is_done) {
-            Some(final_progress) => {
-                (format!("the import stopped after Kafka was drained{}", format_skipped_topics(final_progress)), exit_code(final_progress))
-            }
+            Some(final_progress) => (
+                format!(
+                    "the import stopped after Kafka was drained{}",
+                    format_skipped_topics(final_progress)
+                ),
+                exit_code(final_progress),
+            ),
             None => (
                 "the import stopped; run the same command again to resume without duplicating events"
                     .to_owned(),
@@ -91,12 +102,14 @@ impl ImportReporter {
         let rate = match self.last_stats {
             Some((printed_at, _)) if printed_at.elapsed() < STATS_INTERVAL => return,
             Some((_, previous_copied))
-                if previous_copied == copied_events && sum_over_topics(progress, |topic| topic.uncopied_offsets) == 0 =>
+                if previous_copied == copied_events
+                    && sum_over_topics(progress, |topic| topic.uncopied_offsets) == 0 =>
             {
                 return;
             }
             Some((printed_at, previous_copied)) => {
-                let rate = copied_events.saturating_sub(previous_copied) as f64 / printed_at.elapsed().as_secs_f64();
+                let rate =
+                    copied_events.saturating_sub(previous_copied) as f64 / printed_at.elapsed().as_secs_f64();
                 format!("; {}/s", human::count(rate as u64))
             }
             None => String::new(),
@@ -123,7 +136,9 @@ fn format_totals(progress: &Progress) -> String {
         human::count(sum_over_topics(progress, |topic| topic.uncopied_offsets))
     );
     let slowest_topic = progress.topics.iter().max_by_key(|topic| topic.uncopied_offsets);
-    if let Some(slowest_topic) = slowest_topic.filter(|slowest_topic| slowest_topic.uncopied_offsets > 0 && progress.topics.len() > 1) {
+    if let Some(slowest_topic) =
+        slowest_topic.filter(|slowest_topic| slowest_topic.uncopied_offsets > 0 && progress.topics.len() > 1)
+    {
         text += &format!(", highest in {}", slowest_topic.topic);
     }
     match sum_over_topics(progress, |topic| topic.uncommitted_offsets) {
@@ -222,8 +237,11 @@ fn to_json(progress: &Progress) -> Value {
 pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
     let action = |topic_plan: &TopicPlan| match &topic_plan.state {
         StreamState::New => {
-            let create =
-                format!("create stream {} {}", topic_plan.stream, retention::to_cli_flags(&topic_plan.settings));
+            let create = format!(
+                "create stream {} {}",
+                topic_plan.stream,
+                retention::to_cli_flags(&topic_plan.settings)
+            );
             let config_summary = topic_plan.config_summary().join(" and ");
             let separator = if config_summary.is_empty() { "" } else { ", with " };
             ("new", format!("{}{separator}{config_summary}", create.trim_end()))
@@ -232,7 +250,8 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
         StreamState::Resumable => ("begun", format!("resume in stream {}", topic_plan.stream)),
         StreamState::Conflict(reason) => ("in_the_way", format!("cannot be copied: {reason}")),
     };
-    let can_import = plan.topics.iter().all(|topic_plan| !matches!(topic_plan.state, StreamState::Conflict(_)));
+    let can_import =
+        plan.topics.iter().all(|topic_plan| !matches!(topic_plan.state, StreamState::Conflict(_)));
     if as_json {
         let topics = plan.topics.iter().map(|topic_plan| {
             let (state, action) = action(topic_plan);
@@ -242,7 +261,8 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
             &json!({ "possible": can_import, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups }),
         )?;
     } else {
-        let width = plan.topics.iter().map(|topic_plan| topic_plan.topic.len()).fold("TOPIC".len(), usize::max);
+        let width =
+            plan.topics.iter().map(|topic_plan| topic_plan.topic.len()).fold("TOPIC".len(), usize::max);
         output::line(format_args!("{:<width$}  PARTITIONS  {:>14}  ACTION", "TOPIC", "OFFSETS"))?;
         for topic_plan in &plan.topics {
             let offsets = human::count(topic_plan.offset_count);
@@ -286,9 +306,15 @@ mod tests {
         };
         assert_eq!(outcome(reporter_in_phase(Phase::Drained, &[])), (Exit::Ok, false));
         assert_eq!(outcome(reporter_in_phase(Phase::Drained, &["late"])), (Exit::CheckFailed, false));
-        let unreachable =
-            ImportReporter { last_error: Some("Kafka is away".to_owned()), ..reporter_in_phase(Phase::Drained, &[]) };
-        for report in [ImportReporter::new(false, false), reporter_in_phase(Phase::PublishersCanSwitch, &[]), unreachable] {
+        let unreachable = ImportReporter {
+            last_error: Some("Kafka is away".to_owned()),
+            ..reporter_in_phase(Phase::Drained, &[])
+        };
+        for report in [
+            ImportReporter::new(false, false),
+            reporter_in_phase(Phase::PublishersCanSwitch, &[]),
+            unreachable,
+        ] {
             assert_eq!(outcome(report), (Exit::Interrupted, true));
         }
     }

@@ -95,7 +95,8 @@ pub(super) fn build_report(overview: &GetWorldResponse) -> LagReport {
     let current_links = overview.links.iter().filter(|link| is_reachable(&link.reported_by));
     let mut links: Vec<LinkRow> = current_links.filter_map(reported_link_row).collect();
     links.sort_by(|a, b| (&a.origin, &a.region).cmp(&(&b.origin, &b.region)));
-    let to_risk_row = |region: &&WorldRegion| region.at_risk.map(|to_risk_row| risk_row(&region.name, &to_risk_row));
+    let to_risk_row =
+        |region: &&WorldRegion| region.at_risk.map(|to_risk_row| risk_row(&region.name, &to_risk_row));
     let to_unreachable_row = |region: &WorldRegion| UnreachableRow {
         region: region.name.clone(),
         error: region.unreachable.clone(),
@@ -233,10 +234,17 @@ mod tests {
         let legacy_link = Link { known: None, ..inbound.clone() };
         assert_eq!(backlog_fields(&legacy_link).1, Some(7), "version 0.1.0 does not report this");
         assert_eq!(backlog_fields(&Link { relay: "ap".into(), ..legacy_link.clone() }), unknown(7));
-        assert_eq!(backlog_fields(&Link { state: link::State::Connecting.into(), ..legacy_link }), unknown(7));
+        assert_eq!(
+            backlog_fields(&Link { state: link::State::Connecting.into(), ..legacy_link }),
+            unknown(7)
+        );
 
         let backlog = Backlog { age_unknown: true, ..inbound.backlog.unwrap() };
-        assert_eq!(backlog_fields(&Link { backlog: Some(backlog), ..inbound }).3, None, "a clock was corrected");
+        assert_eq!(
+            backlog_fields(&Link { backlog: Some(backlog), ..inbound }).3,
+            None,
+            "a clock was corrected"
+        );
         let risk =
             risk_row("us", &AtRisk { events: 3, age_unknown: true, unknown_shards: 2, ..AtRisk::default() });
         assert_eq!((risk.state, risk.events, risk.seconds), (Known::Unknown, 3, None));

@@ -117,7 +117,8 @@ impl NodeDetails {
                 }
                 None => String::new(),
             };
-            let (total_bytes, free_bytes, stored_bytes) = (human::bytes(total_bytes), human::bytes(free_bytes), human::bytes(stored_bytes));
+            let (total_bytes, free_bytes, stored_bytes) =
+                (human::bytes(total_bytes), human::bytes(free_bytes), human::bytes(stored_bytes));
             text += &format!("disk      {free_bytes} of {total_bytes} free{forecast}\n");
             text += &format!("stored    {stored_bytes} (events and index)\n");
         }

@@ -309,7 +309,12 @@ async fn send_all(
                 match publisher.send(event).await {
                     Ok(delivery) => {
                         // The task that records deliveries outlives this sender, so sending cannot fail.
-                        let _ = delivery_tx.send(PendingEvent { line: line_number, index: event_number, value_bytes, delivery });
+                        let _ = delivery_tx.send(PendingEvent {
+                            line: line_number,
+                            index: event_number,
+                            value_bytes,
+                            delivery,
+                        });
                     }
                     Err(error) => return SendOutcome::Rejected(line_number, error),
                 }
@@ -357,11 +362,18 @@ impl RateLimiter {
         if self.next_send_at > now + Duration::from_millis(1) {
             tokio::time::sleep_until(self.next_send_at.into()).await;
         }
-        self.next_send_at = self.next_send_at.max(now.checked_sub(Duration::from_millis(100)).unwrap_or(now)) + self.interval;
+        self.next_send_at =
+            self.next_send_at.max(now.checked_sub(Duration::from_millis(100)).unwrap_or(now)) + self.interval;
     }
 }
 
-fn print_summary(args: &Args, file: &str, stats: &PublishStats, elapsed: Duration, send_outcome: SendOutcome) -> Outcome {
+fn print_summary(
+    args: &Args,
+    file: &str,
+    stats: &PublishStats,
+    elapsed: Duration,
+    send_outcome: SendOutcome,
+) -> Outcome {
     let summary = stats.summary(&args.stream, elapsed);
     if args.json {
         output::json(&summary)?;
@@ -386,7 +398,12 @@ fn print_summary(args: &Args, file: &str, stats: &PublishStats, elapsed: Duratio
 
 /// Returns the command's result. If an event failed and a line is also invalid, both are reported so that both can be
 /// fixed at once.
-fn build_outcome(file: &str, first_failure: Option<&(u64, PublishError)>, send_outcome: SendOutcome, progress: &str) -> Outcome {
+fn build_outcome(
+    file: &str,
+    first_failure: Option<&(u64, PublishError)>,
+    send_outcome: SendOutcome,
+    progress: &str,
+) -> Outcome {
     let invalid_line_message = match &send_outcome {
         SendOutcome::InvalidInput(InputError { line_number, reason, .. }) => {
             Some(format!("{file}, line {line_number}: {reason}\nstopped at that line"))
@@ -397,15 +414,20 @@ fn build_outcome(file: &str, first_failure: Option<&(u64, PublishError)>, send_o
         && !matches!(send_outcome, SendOutcome::Interrupted(_))
     {
         let failure = Failure::from(error.clone());
-        let invalid_line_message = invalid_line_message.map(|invalid_line_message| format!("\n{invalid_line_message}")).unwrap_or_default();
+        let invalid_line_message = invalid_line_message
+            .map(|invalid_line_message| format!("\n{invalid_line_message}"))
+            .unwrap_or_default();
         let message = format!("{file}, line {line}: {}{invalid_line_message}\n{progress}", failure.message);
         return Err(with_advice(Failure { message, ..failure }));
     }
     match send_outcome {
         SendOutcome::Complete | SendOutcome::Failed => Ok(Exit::Ok),
         SendOutcome::InvalidInput(input_error) => {
-            let message =
-                format!("{}; {progress}{}", invalid_line_message.unwrap_or_default(), resume_advice(&input_error));
+            let message = format!(
+                "{}; {progress}{}",
+                invalid_line_message.unwrap_or_default(),
+                resume_advice(&input_error)
+            );
             Err(Failure::input(message))
         }
         SendOutcome::Rejected(line, error) => {
@@ -509,7 +531,9 @@ mod tests {
             })
         };
         let failed = (3, PublishError::Closed);
-        let Err(combined_failure) = build_outcome("x", Some(&failed), invalid(8, true), "so far") else { panic!("it failed") };
+        let Err(combined_failure) = build_outcome("x", Some(&failed), invalid(8, true), "so far") else {
+            panic!("it failed")
+        };
         assert_eq!(combined_failure.exit, Exit::Rejected);
         for part in ["x, line 3: ", "x, line 9: no JSON", "so far"] {
             assert!(combined_failure.message.contains(part), "{part}: {}", combined_failure.message);

@@ -73,8 +73,8 @@ impl Progress {
         if events != self.last_ack_progress.0 {
             self.last_ack_progress = (events, Instant::now());
         }
-        if let Some(last_error) =
-            last_error.filter(|_| !self.stall_reported && self.last_ack_progress.1.elapsed() >= STALL_NOTICE_DELAY)
+        if let Some(last_error) = last_error
+            .filter(|_| !self.stall_reported && self.last_ack_progress.1.elapsed() >= STALL_NOTICE_DELAY)
         {
             self.stall_reported = true;
             self.print_notice(&format!(

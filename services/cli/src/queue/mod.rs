@@ -165,7 +165,11 @@ async fn create(args: Create) -> Outcome {
         args.selector.protect_or_delete(&admin, GroupKind::Queue, created).await?;
     }
     let existing_message = "already exists and keeps its position. The queue now has these settings:";
-    print_settings(&QueueRow { stream, queue, created, settings: settings.into() }, existing_message, args.json)
+    print_settings(
+        &QueueRow { stream, queue, created, settings: settings.into() },
+        existing_message,
+        args.json,
+    )
 }
 
 async fn update(args: Update) -> Outcome {

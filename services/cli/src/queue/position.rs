@@ -162,7 +162,9 @@ mod tests {
 
     #[test]
     fn rejects_invalid_positions() {
-        for invalid_position in ["", "17", "3/17", "3/us/x", "us/3/17", "3//17", "3/us@/17", "3/us/17/4", "{}"] {
+        for invalid_position in
+            ["", "17", "3/17", "3/us/x", "us/3/17", "3//17", "3/us@/17", "3/us/17/4", "{}"]
+        {
             let message = invalid_position.parse::<EventPosition>().unwrap_err();
             assert!(message.contains("PARTITION/REGION/OFFSET"), "{invalid_position:?}: {message}");
         }

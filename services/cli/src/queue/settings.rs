@@ -92,7 +92,8 @@ mod tests {
     fn preserves_omitted_settings() {
         assert_eq!(apply("", sample_settings()).unwrap(), sample_settings());
         assert_eq!(apply("", QueueSettings::default()).unwrap(), QueueSettings::default());
-        let changed_settings = apply("--lease 2m --delay 0s --ordered-by-key=false", sample_settings()).unwrap();
+        let changed_settings =
+            apply("--lease 2m --delay 0s --ordered-by-key=false", sample_settings()).unwrap();
         let expected =
             QueueSettings { lease_ms: 120_000, delay_ms: 0, ordered_by_key: false, ..sample_settings() };
         assert_eq!(changed_settings, expected);

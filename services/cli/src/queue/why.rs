@@ -123,7 +123,10 @@ impl EventStatus {
         match self.state {
             EventState::Leased => {
                 let worker = if self.worker.is_empty() { "a worker" } else { &self.worker };
-                format!("leased by {worker} until {deadline_text}: attempt {}", human::count(u64::from(self.tries)))
+                format!(
+                    "leased by {worker} until {deadline_text}: attempt {}",
+                    human::count(u64::from(self.tries))
+                )
             }
             EventState::Delayed if self.tries == 0 => format!("delayed: first delivery at {deadline_text}"),
             EventState::Delayed => format!("retry scheduled for {deadline_text}: {failures}"),
@@ -188,7 +191,11 @@ mod tests {
             state: state.into(),
             tries,
             reason: reason.into(),
-            until_ms: if matches!(state, State::Leased | State::Delayed) { NOW_MS as u64 + 12_000 } else { 0 },
+            until_ms: if matches!(state, State::Leased | State::Delayed) {
+                NOW_MS as u64 + 12_000
+            } else {
+                0
+            },
             ..GetQueuedEventResponse::default()
         }
     }
@@ -236,7 +243,13 @@ mod tests {
 
     #[test]
     fn rejects_unknown_state() {
-        let unknown_state_response = GetQueuedEventResponse { state: 99, ..GetQueuedEventResponse::default() };
-        assert!(EventStatus::new(unknown_state_response, &RegionNames::new()).unwrap_err().message.contains("this version"));
+        let unknown_state_response =
+            GetQueuedEventResponse { state: 99, ..GetQueuedEventResponse::default() };
+        assert!(
+            EventStatus::new(unknown_state_response, &RegionNames::new())
+                .unwrap_err()
+                .message
+                .contains("this version")
+        );
     }
 }

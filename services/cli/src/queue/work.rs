@@ -129,9 +129,12 @@ pub async fn work(args: Work) -> Outcome {
 async fn run_worker(worker: QueueWorker, runner: Arc<CommandRunner>) -> Result<(), SdkError> {
     let (stopper, stop) = (worker.stopper(), runner.stop.clone());
     let job_stopper = stopper.clone();
-    let handle_job = move |job| JobGuard { runner: Arc::clone(&runner), stopper: job_stopper.clone() }.handle(job);
-    let mut worker_future =
-        pin!(crate::transaction::with_stall_reporting(worker.stalled_transactions(), Box::pin(worker.run(handle_job))));
+    let handle_job =
+        move |job| JobGuard { runner: Arc::clone(&runner), stopper: job_stopper.clone() }.handle(job);
+    let mut worker_future = pin!(crate::transaction::with_stall_reporting(
+        worker.stalled_transactions(),
+        Box::pin(worker.run(handle_job))
+    ));
     let result = tokio::select! {
         result = &mut worker_future => result,
         () = stop.cancelled() => {
@@ -289,7 +292,11 @@ mod tests {
     fn rejects_missing_program_before_leasing() {
         assert!(check_program(OsStr::new("sh")).is_ok() && check_program(OsStr::new("/bin/sh")).is_ok());
         let not_found_error = check_program(OsStr::new("sendmial")).unwrap_err();
-        assert!(not_found_error.message.contains("command not found: sendmial"), "{}", not_found_error.message);
+        assert!(
+            not_found_error.message.contains("command not found: sendmial"),
+            "{}",
+            not_found_error.message
+        );
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use clap::{Arg, Command};
 use meridian_connect::options::CONNECTION_HEADING;
 use meridian_terminal::exit;
 
-use super::{page_header, markdown_table};
+use super::{markdown_table, page_header};
 
 const INTRO: &str = "\
 This page lists every command and option; `meridian COMMAND --help` prints the same text. Commands write results to stdout, and

@@ -1,6 +1,6 @@
 //! Generates the reference page for the keys of `node.toml`.
 
-use super::{page_header, markdown_table};
+use super::{markdown_table, page_header};
 use crate::config::keys::{ConfigKey, KeyDefault, sections};
 
 const INTRO: &str = "\
@@ -23,7 +23,10 @@ pub fn render_page() -> String {
         }
         if !section.keys.is_empty() {
             page += "\n";
-            page += &markdown_table(["key", "type", "default", "description"], section.keys.iter().map(key_table_row));
+            page += &markdown_table(
+                ["key", "type", "default", "description"],
+                section.keys.iter().map(key_table_row),
+            );
         }
     }
     page

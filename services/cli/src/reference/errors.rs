@@ -3,7 +3,7 @@
 use meridian_node::FaultReason;
 use meridian_sdk::Reason;
 
-use super::{page_header, markdown_table};
+use super::{markdown_table, page_header};
 
 const INTRO: &str = "\
 Every error from a node has a stable reason code and a human-readable message. Applications should match on the reason, not the

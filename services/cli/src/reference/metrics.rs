@@ -2,7 +2,7 @@
 
 use meridian_node::{MetricRow, list_metrics};
 
-use super::{page_header, markdown_table};
+use super::{markdown_table, page_header};
 
 const INTRO: &str = "\
 Each node serves Prometheus metrics at `/metrics` on its admin listener. A metric with labels has no series until its first value is

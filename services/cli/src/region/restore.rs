@@ -211,7 +211,8 @@ fn build_plan(
 /// else those voters. Otherwise it is a placement voter set that lost its majority. If no survivor knows any, it is all
 /// nodes of the region, so more of them must be declared lost.
 fn select_voters(row: &v1::Region, nodes: &[u32], lost_nodes: &[u32], reports: &[NodeReport]) -> Vec<u32> {
-    let has_lost_majority = |set: &[u32]| 2 * set.iter().filter(|node| !lost_nodes.contains(node)).count() <= set.len();
+    let has_lost_majority =
+        |set: &[u32]| 2 * set.iter().filter(|node| !lost_nodes.contains(node)).count() <= set.len();
     let survivors = || reports.iter().filter(|reports| reports.shards.region == row.name);
     let voter_sets: Vec<Vec<&[u32]>> = survivors()
         .map(|reports| reports.topology.deciders.iter().map(|set| &set.nodes[..]).collect::<Vec<_>>())
@@ -221,7 +222,8 @@ fn select_voters(row: &v1::Region, nodes: &[u32], lost_nodes: &[u32], reports: &
     // that was down during the change reports outdated sets.
     let has_majority = |sets: &&Vec<&[u32]>| !sets.iter().any(|set| has_lost_majority(set));
     if let Some(sets) = voter_sets.iter().find(has_majority) {
-        return find_lost_replica_set(row.id, &survivors, has_lost_majority).unwrap_or_else(|| sets[0].to_vec());
+        return find_lost_replica_set(row.id, &survivors, has_lost_majority)
+            .unwrap_or_else(|| sets[0].to_vec());
     }
     let lost_set = voter_sets.iter().flatten().find(|set| has_lost_majority(set));
     lost_set.map_or_else(|| nodes.to_vec(), |set| set.to_vec())
@@ -246,7 +248,11 @@ fn find_lost_replica_set<'a, S: Iterator<Item = &'a NodeReport>>(
             *entry = (shard.version, &shard.members);
         }
     }
-    newest_replica_sets.into_values().map(|(_, members)| members).find(|members| has_lost_majority(members)).map(<[u32]>::to_vec)
+    newest_replica_sets
+        .into_values()
+        .map(|(_, members)| members)
+        .find(|members| has_lost_majority(members))
+        .map(<[u32]>::to_vec)
 }
 
 /// Finds the copy of a shard with the most applied frames. Mirrors count too, because applied frames are always
@@ -298,10 +304,8 @@ fn collect_past_shards(
             let applied_by_shard = |reports: &NodeReport| {
                 (0..shards).map(|number| applied(reports, origin, number)).collect::<Vec<u64>>()
             };
-            let reports: Vec<(u32, Vec<u64>)> = reports
-                .iter()
-                .map(|reports| (reports.shards.node, applied_by_shard(reports)))
-                .collect();
+            let reports: Vec<(u32, Vec<u64>)> =
+                reports.iter().map(|reports| (reports.shards.node, applied_by_shard(reports))).collect();
             let max_applied = |index: usize, is_founder: Option<bool>| {
                 let candidates = reports.iter().filter(|(node, _)| {
                     is_founder.is_none_or(|is_founder| founders.contains(node) == is_founder)
@@ -310,7 +314,11 @@ fn collect_past_shards(
             };
             let highest_seq: Vec<u64> = (0..shards as usize).map(|index| max_applied(index, None)).collect();
             let lag = |applied: &[u64]| {
-                highest_seq.iter().zip(applied).map(|(highest_seq, seq)| highest_seq - seq).collect::<Vec<u64>>()
+                highest_seq
+                    .iter()
+                    .zip(applied)
+                    .map(|(highest_seq, seq)| highest_seq - seq)
+                    .collect::<Vec<u64>>()
             };
             let non_founder_applied: Vec<u64> =
                 (0..shards as usize).map(|index| max_applied(index, Some(false))).collect();

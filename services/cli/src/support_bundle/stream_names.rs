@@ -93,7 +93,8 @@ impl NameRedactor {
         let mut redacted = String::with_capacity(text.len());
         let mut remaining_text = text;
         while !remaining_text.is_empty() {
-            let (word, tail) = remaining_text.split_at(remaining_text.find(|c| !is_name_char(c)).unwrap_or(remaining_text.len()));
+            let (word, tail) = remaining_text
+                .split_at(remaining_text.find(|c| !is_name_char(c)).unwrap_or(remaining_text.len()));
             // The name may be followed by a full stop.
             let name = word.trim_end_matches('.');
             match self.0.get(word).map(|id| (id, word)).or_else(|| Some((self.0.get(name)?, name))) {

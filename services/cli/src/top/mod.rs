@@ -63,13 +63,18 @@ pub async fn run(args: Args) -> Outcome {
     let cluster_overview = client.fetch().await?;
     if args.once || !std::io::stdout().is_terminal() {
         let names = node_names(&args.target, &cluster_overview)?;
-        output::text(render(&cluster_overview, &names, stdout_width().unwrap_or(DEFAULT_WIDTH_COLUMNS)).text())?;
+        output::text(
+            render(&cluster_overview, &names, stdout_width().unwrap_or(DEFAULT_WIDTH_COLUMNS)).text(),
+        )?;
         return Ok(Exit::Ok);
     }
     let signals = Signals::listen()?;
     let mut screen = Screen::open()?;
-    let (snapshot, mut updates) =
-        watch::channel(Snapshot { overview: cluster_overview, fetched_at: Instant::now(), last_error: String::new() });
+    let (snapshot, mut updates) = watch::channel(Snapshot {
+        overview: cluster_overview,
+        fetched_at: Instant::now(),
+        last_error: String::new(),
+    });
     tokio::spawn(poll_overview(client, snapshot));
     loop {
         let lines = {
@@ -102,8 +107,11 @@ async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<Snaps
         let result = client.fetch().await;
         snapshot.send_modify(|snapshot| match result {
             Ok(cluster_overview) => {
-                *snapshot =
-                    Snapshot { overview: cluster_overview, fetched_at: Instant::now(), last_error: String::new() }
+                *snapshot = Snapshot {
+                    overview: cluster_overview,
+                    fetched_at: Instant::now(),
+                    last_error: String::new(),
+                }
             }
             Err(failure) => {
                 snapshot.last_error = failure.message.lines().next().unwrap_or_default().to_owned()
@@ -114,6 +122,7 @@ async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<Snaps
 
 /// Returns the display names of the overview's nodes.
 fn node_names(target: &Target, cluster_overview: &GetWorldResponse) -> Result<NodeNames, Failure> {
-    let nodes = cluster_overview.regions.iter().flat_map(|region| &region.nodes).filter_map(|node| node.node.clone());
+    let nodes =
+        cluster_overview.regions.iter().flat_map(|region| &region.nodes).filter_map(|node| node.node.clone());
     target.node_names(&GetTopologyResponse { nodes: nodes.collect(), ..GetTopologyResponse::default() })
 }

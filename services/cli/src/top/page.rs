@@ -128,9 +128,9 @@ fn format_at_risk(at_risk: &AtRisk) -> StyledLine {
 fn nodes_header() -> StyledLine {
     let columns =
         [(17, "REGION"), (27, "STATE"), (38, "FULL IN"), (47, "DISK"), (64, "VERSION"), (72, "UPTIME")];
-    columns
-        .into_iter()
-        .fold(StyledLine::plain("NODE"), |line, (position, title)| line.append_at(position, StyledLine::plain(title)))
+    columns.into_iter().fold(StyledLine::plain("NODE"), |line, (position, title)| {
+        line.append_at(position, StyledLine::plain(title))
+    })
 }
 
 fn node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names: &NodeNames) -> StyledLine {
@@ -141,8 +141,9 @@ fn node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names: &NodeN
         "unknown" => StyledLine::styled(Tone::Warning, "?"),
         other => StyledLine::styled(Tone::Warning, other),
     };
-    let line =
-        StyledLine::plain(names.label(node.id)).append_at(17, StyledLine::plain(&region.name)).append_at(27, state);
+    let line = StyledLine::plain(names.label(node.id))
+        .append_at(17, StyledLine::plain(&region.name))
+        .append_at(27, state);
     let Some(usage) = &entry.usage else { return line };
     let uptime = format_millis(now_ms.saturating_sub(usage.started_at_ms));
     let NodeUsage { disk_bytes, disk_free_bytes, full_in_ms, .. } = *usage;
@@ -190,9 +191,10 @@ fn backlog_text(link: &WorldLink) -> (String, String) {
 /// Lays out the links with one row per origin and one column per destination.
 fn link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<StyledLine> {
     let column = |position: usize| MATRIX_START_COLUMN + position * cell_width;
-    let header = overview.regions.iter().enumerate().fold(StyledLine::plain("FROM"), |line, (position, region)| {
-        line.append_at(column(position), StyledLine::plain(format!("TO {}", region.name)))
-    });
+    let header =
+        overview.regions.iter().enumerate().fold(StyledLine::plain("FROM"), |line, (position, region)| {
+            line.append_at(column(position), StyledLine::plain(format!("TO {}", region.name)))
+        });
     let mut lines = vec![header];
     for origin in &overview.regions {
         let mut rows = vec![StyledLine::plain(&origin.name)];
@@ -233,14 +235,16 @@ fn link_cell(link: &WorldLink) -> Vec<StyledLine> {
 /// Lays out one line per link, for when the matrix would be too wide.
 fn link_list(overview: &GetWorldResponse) -> Vec<StyledLine> {
     let columns = [(22, "STATE"), (35, "BEHIND"), (43, "OLDEST"), (51, "RATE"), (71, "ETA")];
-    let header = columns
-        .into_iter()
-        .fold(StyledLine::plain("LINK"), |line, (position, title)| line.append_at(position, StyledLine::plain(title)));
+    let header = columns.into_iter().fold(StyledLine::plain("LINK"), |line, (position, title)| {
+        line.append_at(position, StyledLine::plain(title))
+    });
     let row = |link: &WorldLink| {
         let (events, oldest) = backlog_text(link);
         let eta = link.caught_up_in_ms.map_or_else(|| "-".to_owned(), format_millis);
         let rate = match link.age_ms {
-            age if age > LINK_STALE_AFTER_MS => StyledLine::styled(Tone::Error, format!("{} ago", format_millis(age))),
+            age if age > LINK_STALE_AFTER_MS => {
+                StyledLine::styled(Tone::Error, format!("{} ago", format_millis(age)))
+            }
             _ => StyledLine::plain(format_rate(link.rate)),
         };
         StyledLine::plain(format!("{} -> {}", link.origin, link.region))

@@ -108,7 +108,8 @@ fn inspects_disk_without_modifying_it() {
     assert_eq!((&lane["start"], &lane["end"], &lane["indexed"]), (&0.into(), &100.into(), &100.into()));
     let shard = lane["shard"].as_str().unwrap();
     let write_rounds = run_expecting(0, &["disk", "inspect", "--data", &node, "--shard", shard, "--json"]).0;
-    let write_rounds: Vec<Value> = write_rounds.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let write_rounds: Vec<Value> =
+        write_rounds.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let mut frames = write_rounds.iter().flat_map(|round| {
         let file = round["file"].as_u64().unwrap();
         round["entries"].as_array().unwrap().iter().map(move |entry| (file, entry))

@@ -211,8 +211,9 @@ impl Shell {
             server.wait(&command, Instant::now() + STEP_TIMEOUT, is_ready);
             let (stdout, stderr) = server.output();
             assert!(output_matches(step, &stdout, &stderr), "{}", describe_mismatch(step, &stdout, &stderr));
-            self.pids
-                .extend(node_pids(step.sample_output.iter().copied()).into_iter().zip(node_pids(stdout.lines())));
+            self.pids.extend(
+                node_pids(step.sample_output.iter().copied()).into_iter().zip(node_pids(stdout.lines())),
+            );
         }
         self.servers.push(server);
     }

@@ -25,7 +25,8 @@ fn measure(label: &str, grants: &Grants, principals: &[PrincipalName], resources
         let index = iteration * 7919;
         let (principal, resource) =
             (&principals[index % principals.len()], &resources[index % resources.len()]);
-        allowed_count += usize::from(black_box(grants.decide(principal, Permission::Publish, resource)).is_ok());
+        allowed_count +=
+            usize::from(black_box(grants.decide(principal, Permission::Publish, resource)).is_ok());
     }
     let per_decision = start.elapsed() / u32::try_from(DECISION_COUNT).expect("DECISION_COUNT fits in u32");
     println!("{label}: {per_decision:?} a decision, {allowed_count} of {DECISION_COUNT} allowed");

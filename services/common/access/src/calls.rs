@@ -99,7 +99,10 @@ mod tests {
         let listed_paths: BTreeSet<String> = CALLS.iter().map(|call| call.path.to_owned()).collect();
         assert_eq!(listed_paths.len(), CALLS.len(), "a call has one line");
         let unlisted_paths: Vec<_> = served_paths.difference(&listed_paths).collect();
-        assert!(unlisted_paths.is_empty(), "add `option (access)` to these methods in proto/: {unlisted_paths:?}");
+        assert!(
+            unlisted_paths.is_empty(),
+            "add `option (access)` to these methods in proto/: {unlisted_paths:?}"
+        );
         let unserved_paths: Vec<_> = listed_paths.difference(&served_paths).collect();
         assert!(unserved_paths.is_empty(), "nobody serves these: {unserved_paths:?}");
     }

@@ -217,7 +217,8 @@ impl Grants {
         self.0.update(grant.principal.as_str().as_bytes(), |principal_grants| {
             with_path(&grant.resource, |path| {
                 principal_grants.0.update(path, |path_roles| {
-                    *(if is_exact { &mut path_roles.exact_roles } else { &mut path_roles.prefix_roles }) = new_roles
+                    *(if is_exact { &mut path_roles.exact_roles } else { &mut path_roles.prefix_roles }) =
+                        new_roles
                 });
             });
         });
@@ -227,7 +228,8 @@ impl Grants {
     /// Returns the roles granted directly on `resource`.
     fn roles_on(&self, principal: &PrincipalName, resource: &Resource) -> RoleSet {
         let principal_grants = self.0.get(principal.as_str().as_bytes());
-        let path_roles = principal_grants.and_then(|principal_grants| with_path(resource, |path| principal_grants.0.get(path).copied()));
+        let path_roles = principal_grants
+            .and_then(|principal_grants| with_path(resource, |path| principal_grants.0.get(path).copied()));
         let path_roles = path_roles.unwrap_or_default();
         if is_exact(resource) { path_roles.exact_roles } else { path_roles.prefix_roles }
     }
@@ -239,7 +241,9 @@ impl Grants {
 
     /// Removes all grants of a principal.
     pub fn remove_principal(&mut self, principal: &PrincipalName) {
-        self.0.update(principal.as_str().as_bytes(), |principal_grants| *principal_grants = PrincipalGrants::default());
+        self.0.update(principal.as_str().as_bytes(), |principal_grants| {
+            *principal_grants = PrincipalGrants::default()
+        });
     }
 
     /// Removes all grants within a tenant, so that a new tenant of the same name starts without any.
@@ -275,7 +279,9 @@ impl Grants {
         let can_manage_billing = |principal_grants: &PrincipalGrants| {
             principal_grants.effective_roles(&Resource::Cluster).allows(Permission::ManageBilling)
         };
-        if permission == Permission::Consume && is_usage_stream(resource) && principal_grants.is_some_and(can_manage_billing)
+        if permission == Permission::Consume
+            && is_usage_stream(resource)
+            && principal_grants.is_some_and(can_manage_billing)
         {
             return Ok(());
         }
@@ -294,10 +300,12 @@ impl Grants {
     /// Whether a principal has any role on any resource in a tenant.
     pub fn has_any_in(&self, principal: &PrincipalName, tenant: &TenantName) -> bool {
         let principal_grants = self.0.get(principal.as_str().as_bytes());
-        let has_tenant_grant =
-            |principal_grants: &PrincipalGrants| with_stream_path(tenant, "", |path| principal_grants.0.has_prefix(path));
+        let has_tenant_grant = |principal_grants: &PrincipalGrants| {
+            with_stream_path(tenant, "", |path| principal_grants.0.has_prefix(path))
+        };
         principal_grants.is_some_and(|principal_grants| {
-            !principal_grants.effective_roles(&Resource::Cluster).is_empty() || has_tenant_grant(principal_grants)
+            !principal_grants.effective_roles(&Resource::Cluster).is_empty()
+                || has_tenant_grant(principal_grants)
         })
     }
 
@@ -308,7 +316,8 @@ impl Grants {
         permission: Permission,
         tenant: &TenantName,
     ) -> bool {
-        let allows = |path_roles: &PathRoles| path_roles.exact_roles.union(path_roles.prefix_roles).allows(permission);
+        let allows =
+            |path_roles: &PathRoles| path_roles.exact_roles.union(path_roles.prefix_roles).allows(permission);
         self.0.get(principal.as_str().as_bytes()).is_some_and(|principal_grants| {
             principal_grants.effective_roles(&Resource::Cluster).allows(permission)
                 || with_stream_path(tenant, "", |path| principal_grants.0.any_with_prefix(path, &allows))
@@ -318,25 +327,35 @@ impl Grants {
     /// Returns the tenants in which a principal has a grant, or `None` if it has a cluster-wide grant, which covers all
     /// tenants.
     pub fn tenants_of(&self, principal: &PrincipalName) -> Option<Vec<TenantName>> {
-        let Some(principal_grants) = self.0.get(principal.as_str().as_bytes()) else { return Some(Vec::new()) };
+        let Some(principal_grants) = self.0.get(principal.as_str().as_bytes()) else {
+            return Some(Vec::new());
+        };
         let is_cluster_wide = !principal_grants.effective_roles(&Resource::Cluster).is_empty();
-        (!is_cluster_wide)
-            .then(|| principal_grants.0.first_segments().into_iter().filter_map(|name| name.parse().ok()).collect())
+        (!is_cluster_wide).then(|| {
+            principal_grants.0.first_segments().into_iter().filter_map(|name| name.parse().ok()).collect()
+        })
     }
 
     /// Returns a principal's grants in sorted order.
     pub fn for_principal(&self, principal: &PrincipalName) -> Vec<Grant> {
-        self.0.get(principal.as_str().as_bytes()).map(|principal_grants| principal_grants.grants(principal)).unwrap_or_default()
+        self.0
+            .get(principal.as_str().as_bytes())
+            .map(|principal_grants| principal_grants.grants(principal))
+            .unwrap_or_default()
     }
 
     /// Iterates over the grants in sorted order, beginning after `start_after` if it is given.
     pub fn iter_after<'a>(&'a self, start_after: Option<&'a Grant>) -> impl Iterator<Item = Grant> + 'a {
-        let principals =
-            self.0.entries().into_iter().filter_map(|(name, principal_grants)| Some((name.parse().ok()?, principal_grants)));
+        let principals = self
+            .0
+            .entries()
+            .into_iter()
+            .filter_map(|(name, principal_grants)| Some((name.parse().ok()?, principal_grants)));
         let remaining_principals = principals.skip_while(move |(name, _): &(PrincipalName, _)| {
             start_after.is_some_and(|start_after| *name < start_after.principal)
         });
-        remaining_principals.flat_map(|(principal, principal_grants)| principal_grants.grants(&principal))
+        remaining_principals
+            .flat_map(|(principal, principal_grants)| principal_grants.grants(&principal))
             .filter(move |grant| start_after.is_none_or(|start_after| grant > start_after))
     }
 }
@@ -376,7 +395,9 @@ impl PrincipalGrants {
             let name = |resource: String| resource.parse().ok();
             let prefix_resource =
                 if path.is_empty() { name("cluster".to_owned()) } else { name(format!("{path}*")) };
-            for (resource, roles) in [(name(path), path_roles.exact_roles), (prefix_resource, path_roles.prefix_roles)] {
+            for (resource, roles) in
+                [(name(path), path_roles.exact_roles), (prefix_resource, path_roles.prefix_roles)]
+            {
                 let grant_for = |resource: &Resource| {
                     let (principal, resource) = (principal.clone(), resource.clone());
                     move |role| Grant { principal: principal.clone(), resource: resource.clone(), role }
@@ -629,7 +650,10 @@ mod tests {
         assert_eq!(listed_grants.len(), texts.len());
         assert!(listed_grants.is_sorted());
         for (position, grant) in listed_grants.iter().enumerate() {
-            assert!(index.iter_after(Some(grant)).eq(listed_grants[position + 1..].iter().cloned()), "{grant}");
+            assert!(
+                index.iter_after(Some(grant)).eq(listed_grants[position + 1..].iter().cloned()),
+                "{grant}"
+            );
         }
         assert!(!index.insert(&listed_grants[0]), "the same again");
         index.remove_tenant(&"x".parse().unwrap());

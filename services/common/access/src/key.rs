@@ -91,8 +91,10 @@ impl FromStr for ApiKey {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
-        let (id, secret) =
-            text.strip_prefix("mk_").and_then(|remaining_text| remaining_text.split_once('_')).ok_or(KeyError::Key)?;
+        let (id, secret) = text
+            .strip_prefix("mk_")
+            .and_then(|remaining_text| remaining_text.split_once('_'))
+            .ok_or(KeyError::Key)?;
         let id = id.parse().map_err(|_| KeyError::Key)?;
         let secret = Hash::from_hex(secret).ok().filter(|_| is_hex(secret, 64)).ok_or(KeyError::Key)?;
         Ok(Self { id, secret: *secret.as_bytes() })
@@ -195,7 +197,9 @@ mod tests {
         assert_eq!(text.parse::<ApiKey>().unwrap().reveal(), text);
         assert!(!format!("{key:?}").contains("0707"));
         let uppercase_key = text.to_uppercase();
-        for invalid_key in ["", "mk_", "mk_ab_07", &text[1..], &text[..text.len() - 1], &uppercase_key, &format!("{text} ")] {
+        for invalid_key in
+            ["", "mk_", "mk_ab_07", &text[1..], &text[..text.len() - 1], &uppercase_key, &format!("{text} ")]
+        {
             assert!(invalid_key.parse::<ApiKey>().is_err(), "{invalid_key:?}");
         }
         assert!("+0000000000000ab".parse::<KeyId>().is_err());

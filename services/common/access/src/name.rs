@@ -39,7 +39,8 @@ impl PrincipalName {
     /// [`PrincipalError`], whose message describes the valid forms.
     pub fn new(name: impl Into<String>) -> Result<Self, PrincipalError> {
         let name = name.into();
-        let kind_and_name = KIND_PREFIXES.iter().find_map(|(prefix, kind)| Some((*kind, name.strip_prefix(prefix)?)));
+        let kind_and_name =
+            KIND_PREFIXES.iter().find_map(|(prefix, kind)| Some((*kind, name.strip_prefix(prefix)?)));
         let is_valid = kind_and_name.is_some_and(|(kind, bare_name)| match kind {
             PrincipalKind::Node => {
                 bare_name.parse().is_ok_and(|id: u32| id > 0 && id.to_string() == bare_name)

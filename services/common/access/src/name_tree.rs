@@ -63,9 +63,9 @@ impl<V> NameTree<V> {
         let Some((node, unmatched)) = self.descend(prefix) else { return false };
         match unmatched.first() {
             None => node.any_value(predicate),
-            Some(first_byte) => {
-                node.find_branch(*first_byte).is_ok_and(|index| node.branches[index].child.any_value(predicate))
-            }
+            Some(first_byte) => node
+                .find_branch(*first_byte)
+                .is_ok_and(|index| node.branches[index].child.any_value(predicate)),
         }
     }
 
@@ -127,7 +127,8 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
             }
         };
         let branch = &mut self.branches[index];
-        let common_prefix_len = branch.label.iter().zip(name).take_while(|(left, right)| left == right).count();
+        let common_prefix_len =
+            branch.label.iter().zip(name).take_while(|(left, right)| left == right).count();
         if common_prefix_len < branch.label.len() {
             // Split the branch at the end of the common prefix.
             let (upper, lower) = branch.label.split_at(common_prefix_len);
@@ -142,7 +143,8 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
         match child.branches.as_slice() {
             [] => drop(self.branches.remove(index)),
             [only_branch] => {
-                *branch = Branch::new([&*branch.label, &*only_branch.label].concat(), only_branch.child.clone());
+                *branch =
+                    Branch::new([&*branch.label, &*only_branch.label].concat(), only_branch.child.clone());
             }
             _ => {}
         }
@@ -193,7 +195,11 @@ mod tests {
                 model.retain(|_, value| *value > 0);
                 let expected = model.iter().map(|(name, value)| (name.clone(), value));
                 assert_eq!(tree.entries(), expected.collect::<Vec<_>>());
-                assert_eq!(previous_tree == tree, previous_tree.entries() == tree.entries(), "one form for one content");
+                assert_eq!(
+                    previous_tree == tree,
+                    previous_tree.entries() == tree.entries(),
+                    "one form for one content"
+                );
                 let mut visited = Vec::new();
                 tree.visit_prefixes(name.as_bytes(), |value, is_exact| visited.push((*value, is_exact)));
                 visited.retain(|(value, _)| *value > 0);
@@ -203,9 +209,11 @@ mod tests {
                     expected.map(|(other_name, value)| (*value, *other_name == name)).collect::<Vec<_>>()
                 );
                 assert_eq!(tree.get(name.as_bytes()).copied().unwrap_or(0), value);
-                let has_match = name.is_empty() || model.keys().any(|other_name| other_name.starts_with(&name));
+                let has_match =
+                    name.is_empty() || model.keys().any(|other_name| other_name.starts_with(&name));
                 assert_eq!(tree.has_prefix(name.as_bytes()), has_match, "{name:?} in {model:?}");
-                let has_two = model.iter().any(|(other_name, value)| other_name.starts_with(&name) && *value == 2);
+                let has_two =
+                    model.iter().any(|(other_name, value)| other_name.starts_with(&name) && *value == 2);
                 assert_eq!(
                     tree.any_with_prefix(name.as_bytes(), &|value: &u64| *value == 2),
                     has_two,

@@ -72,7 +72,8 @@ impl FromStr for Resource {
         if text == "cluster" {
             return Ok(Self::Cluster);
         }
-        let (tenant, stream_pattern) = text.split_once('/').ok_or_else(|| ResourceError::InvalidFormat(text.to_owned()))?;
+        let (tenant, stream_pattern) =
+            text.split_once('/').ok_or_else(|| ResourceError::InvalidFormat(text.to_owned()))?;
         let tenant = TenantName::new(tenant)?;
         // `@` always separates the stream from the group, because names cannot contain it.
         if let Some((stream, group)) = stream_pattern.split_once('@') {
@@ -102,10 +103,13 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Resource>().map(|resource| resource.to_string()), Ok(text.to_owned()));
         }
-        for invalid_text in ["", "orders", "*", "/orders", "default/", "default/a*b", "default/a/b", "*/orders"] {
+        for invalid_text in
+            ["", "orders", "*", "/orders", "default/", "default/a*b", "default/a/b", "*/orders"]
+        {
             assert!(invalid_text.parse::<Resource>().is_err(), "{invalid_text:?}");
         }
-        for invalid_text in ["orders@billing", "default/orders@", "default/@billing", "default/a@b*", "default/a@b@c"]
+        for invalid_text in
+            ["orders@billing", "default/orders@", "default/@billing", "default/a@b*", "default/a@b@c"]
         {
             assert!(invalid_text.parse::<Resource>().is_err(), "{invalid_text:?}");
         }

@@ -97,7 +97,8 @@ impl Proof {
         salt: Salt,
     ) -> Self {
         let (client_key, _) = hash.derive_keys(password, salt);
-        let client_proof = xor(&client_key, &hash.hmac(&hash.hash_bytes(&client_key), auth_message.as_bytes()));
+        let client_proof =
+            xor(&client_key, &hash.hmac(&hash.hash_bytes(&client_key), auth_message.as_bytes()));
         Self { principal, hash, auth_message, client_proof }
     }
 }
@@ -183,7 +184,13 @@ mod tests {
             [(ScramHash::Sha256, ScramHash::Sha512), (ScramHash::Sha512, ScramHash::Sha256)]
         {
             let proof_for = |key: &ApiKey| {
-                Proof::new(billing_principal(), hash, "message".into(), &key.reveal(), Salt::for_principal(&billing_principal()))
+                Proof::new(
+                    billing_principal(),
+                    hash,
+                    "message".into(),
+                    &key.reveal(),
+                    Salt::for_principal(&billing_principal()),
+                )
             };
             let proof = proof_for(&key);
             assert!(verifiers.verify_proof(&proof).is_some());
@@ -203,7 +210,10 @@ mod tests {
     #[test]
     fn salt_and_verifiers_are_stable() {
         assert_eq!(hex(&Salt::for_principal(&billing_principal()).0), "2624f5d4e41c3ac64a2e2677dca59abc");
-        assert_ne!(Salt::for_principal(&billing_principal()), Salt::for_principal(&"user:billing".parse().unwrap()));
+        assert_ne!(
+            Salt::for_principal(&billing_principal()),
+            Salt::for_principal(&"user:billing".parse().unwrap())
+        );
         let verifiers = ApiKey::new(KeyId(1), [7; 32]).verifiers(&billing_principal());
         let key_prefixes =
             |verifier: &Verifier| [hex(&verifier.stored_key[..8]), hex(&verifier.server_key[..8])];

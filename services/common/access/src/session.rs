@@ -77,7 +77,8 @@ impl Sessions {
     pub fn create(&mut self, token: &SessionToken, key: &StoredKey, now: Timestamp) -> Session {
         self.0.retain(|_, session| now < session.expires_at);
         if self.0.len() >= MAX_SESSIONS {
-            let session_to_evict = self.0.iter().min_by_key(|(_, session)| (session.key_id != key.id, session.expires_at));
+            let session_to_evict =
+                self.0.iter().min_by_key(|(_, session)| (session.key_id != key.id, session.expires_at));
             if let Some(token) = session_to_evict.map(|(token, _)| *token) {
                 self.0.remove(&token);
             }

@@ -57,7 +57,12 @@ fn calls_table() -> String {
             ),
         };
         let audited = if call.is_change { "yes" } else { "" };
-        text += &markdown_row([format!("`{}`", call.display_name()), permission, resource.to_owned(), audited.to_owned()]);
+        text += &markdown_row([
+            format!("`{}`", call.display_name()),
+            permission,
+            resource.to_owned(),
+            audited.to_owned(),
+        ]);
     }
     text
 }

@@ -79,7 +79,8 @@ fn fastest(times: Vec<Duration>) -> Duration {
 }
 
 fn main() {
-    let (tracing_off, tracing_on): (MaybeTraces, MaybeTraces) = (None, Some(Arc::new(CountingTracer::default())));
+    let (tracing_off, tracing_on): (MaybeTraces, MaybeTraces) =
+        (None, Some(Arc::new(CountingTracer::default())));
     for events in [1, 64] {
         let (batch, batch_count) = (build_batch(events), EVENTS_PER_ROUND / events);
         let find_sampled = || {
@@ -89,15 +90,22 @@ fn main() {
         let mut times = [const { Vec::new() }; 4];
         for _ in 0..BENCHMARK_ROUNDS {
             times[0].push(time_per_batch(batch_count, || validate_only(black_box(&batch))));
-            times[1].push(time_per_batch(batch_count, || publish(black_box(&batch), black_box(&tracing_off))));
+            times[1]
+                .push(time_per_batch(batch_count, || publish(black_box(&batch), black_box(&tracing_off))));
             times[2].push(time_per_batch(batch_count, || publish(black_box(&batch), black_box(&tracing_on))));
             times[3].push(time_per_batch(batch_count, find_sampled));
         }
         let [baseline, tracing_off, tracing_on, find_sampled] = times.map(fastest);
         let ratio_to_baseline = |time: Duration| time.as_secs_f64() / baseline.as_secs_f64();
         println!("a batch of {events} KiB, an event each: checked in {baseline:?}");
-        println!("  traces are off:                {tracing_off:?}, {:.3} of that", ratio_to_baseline(tracing_off));
-        println!("  traces are on:                 {tracing_on:?}, {:.3} of that", ratio_to_baseline(tracing_on));
+        println!(
+            "  traces are off:                {tracing_off:?}, {:.3} of that",
+            ratio_to_baseline(tracing_off)
+        );
+        println!(
+            "  traces are on:                 {tracing_on:?}, {:.3} of that",
+            ratio_to_baseline(tracing_on)
+        );
         println!("  looking into it, on a thread:  {find_sampled:?}");
     }
 }

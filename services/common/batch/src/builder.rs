@@ -41,7 +41,8 @@ impl BatchBuilder {
     #[must_use]
     pub fn with_limits(mut self, limits: Limits) -> Self {
         const MAX_FORMAT_LENGTH: usize = i32::MAX as usize;
-        let (batch_bytes, events) = (limits.batch_bytes.min(MAX_FORMAT_LENGTH), limits.events.min(MAX_FORMAT_LENGTH));
+        let (batch_bytes, events) =
+            (limits.batch_bytes.min(MAX_FORMAT_LENGTH), limits.events.min(MAX_FORMAT_LENGTH));
         self.limits = Limits { batch_bytes, events, ..limits };
         self
     }

@@ -149,7 +149,11 @@ mod tests {
         for bytes in
             [1, 13, LZ4_BLOCK_BYTES - 1, LZ4_BLOCK_BYTES, LZ4_BLOCK_BYTES + 1, 3 * LZ4_BLOCK_BYTES + 5]
         {
-            for records in [repeated_json(bytes), random_bytes(bytes), [repeated_json(bytes), random_bytes(bytes)].concat()] {
+            for records in [
+                repeated_json(bytes),
+                random_bytes(bytes),
+                [repeated_json(bytes), random_bytes(bytes)].concat(),
+            ] {
                 for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
                     let mut compressed = Vec::new();
                     compress(codec, &records, &mut compressed).unwrap();
@@ -174,10 +178,15 @@ mod tests {
     fn compresses_only_compressible_records() {
         for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
             for bytes in [100, SAMPLING_THRESHOLD_BYTES, SAMPLING_THRESHOLD_BYTES + 1, 200_000] {
-                assert_eq!(compress_with_header_space(61, codec, &random_bytes(bytes)), Ok(None), "{codec} {bytes}");
+                assert_eq!(
+                    compress_with_header_space(61, codec, &random_bytes(bytes)),
+                    Ok(None),
+                    "{codec} {bytes}"
+                );
             }
             for bytes in [600, SAMPLING_THRESHOLD_BYTES, SAMPLING_THRESHOLD_BYTES + 1, 200_000] {
-                let compressed = compress_with_header_space(61, codec, &repeated_json(bytes)).unwrap().unwrap();
+                let compressed =
+                    compress_with_header_space(61, codec, &repeated_json(bytes)).unwrap().unwrap();
                 assert_eq!(compressed[..61], [0; 61]);
                 assert_eq!(decompress(codec, &compressed[61..], 1 << 20).unwrap(), repeated_json(bytes));
             }

@@ -51,8 +51,16 @@ fn decompress_error(codec: Codec, reason: impl ToString) -> BatchError {
     BatchError::Decompress { codec, reason: reason.to_string() }
 }
 
-fn reject_trailing_bytes(codec: Codec, trailing_bytes: &[u8], records: Vec<u8>) -> Result<Vec<u8>, BatchError> {
-    if trailing_bytes.is_empty() { Ok(records) } else { Err(BatchError::CompressedTail { codec, bytes: trailing_bytes.len() }) }
+fn reject_trailing_bytes(
+    codec: Codec,
+    trailing_bytes: &[u8],
+    records: Vec<u8>,
+) -> Result<Vec<u8>, BatchError> {
+    if trailing_bytes.is_empty() {
+        Ok(records)
+    } else {
+        Err(BatchError::CompressedTail { codec, bytes: trailing_bytes.len() })
+    }
 }
 
 /// Reads `decoder` to the end, and fails as soon as the output exceeds `max_bytes`.
@@ -113,7 +121,8 @@ fn decompress_snappy(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchErr
 
 /// Appends one decompressed block of raw snappy.
 fn decompress_snappy_block(block: &[u8], records: &mut Vec<u8>, max_bytes: usize) -> Result<(), BatchError> {
-    let declared_len = snap::raw::decompress_len(block).map_err(|error| decompress_error(Codec::Snappy, error))?;
+    let declared_len =
+        snap::raw::decompress_len(block).map_err(|error| decompress_error(Codec::Snappy, error))?;
     let filled_len = records.len();
     if declared_len > max_bytes - filled_len {
         return Err(BatchError::Uncompressed { limit: max_bytes });
@@ -122,7 +131,10 @@ fn decompress_snappy_block(block: &[u8], records: &mut Vec<u8>, max_bytes: usize
     if declared_len > block.len().saturating_mul(MAX_SNAPPY_EXPANSION) {
         return Err(decompress_error(
             Codec::Snappy,
-            format_args!("{} compressed bytes cannot expand to the declared {declared_len} bytes", block.len()),
+            format_args!(
+                "{} compressed bytes cannot expand to the declared {declared_len} bytes",
+                block.len()
+            ),
         ));
     }
     if records.capacity() - filled_len < declared_len {
@@ -171,7 +183,8 @@ fn decompress_lz4_blocks(mut bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, 
             records.truncate(filled_len);
             return reject_trailing_bytes(Codec::Lz4, rest, records);
         }
-        let (is_uncompressed, length) = (length & LZ4_UNCOMPRESSED_FLAG != 0, (length & !LZ4_UNCOMPRESSED_FLAG) as usize);
+        let (is_uncompressed, length) =
+            (length & LZ4_UNCOMPRESSED_FLAG != 0, (length & !LZ4_UNCOMPRESSED_FLAG) as usize);
         // Reject oversized blocks, and also empty uncompressed blocks, because Kafka would treat those as the end mark
         // and miss the rest of the batch.
         if length > LZ4_BLOCK_BYTES || length == 0 {
@@ -194,14 +207,13 @@ fn decompress_lz4_blocks(mut bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, 
             records[filled_len..filled_len + block.len()].copy_from_slice(block);
             filled_len += block.len();
         } else {
-            let written_len = decompress_into(block, &mut records[filled_len..filled_len + max_block_len]).map_err(
-                |error| match error {
+            let written_len = decompress_into(block, &mut records[filled_len..filled_len + max_block_len])
+                .map_err(|error| match error {
                     DecompressError::OutputTooSmall { .. } if max_block_len < LZ4_BLOCK_BYTES => {
                         BatchError::Uncompressed { limit: max_bytes }
                     }
                     error => decompress_error(Codec::Lz4, error),
-                },
-            )?;
+                })?;
             filled_len += written_len;
         }
         bytes = rest;
@@ -250,14 +262,24 @@ mod tests {
 
     #[test]
     fn lz4_enforces_cap_and_end_mark() {
-        let valid_frame = lz4_frame(&[(3 | LZ4_UNCOMPRESSED_FLAG, b"abc"), (2 | LZ4_UNCOMPRESSED_FLAG, b"de"), (0, b"")]);
+        let valid_frame =
+            lz4_frame(&[(3 | LZ4_UNCOMPRESSED_FLAG, b"abc"), (2 | LZ4_UNCOMPRESSED_FLAG, b"de"), (0, b"")]);
         assert_eq!(decompress_lz4(&valid_frame, 5), Ok(b"abcde".to_vec()));
         assert_eq!(decompress_lz4(&valid_frame, 4), Err(BatchError::Uncompressed { limit: 4 }));
         for truncated_len in LZ4_HEADER.len()..valid_frame.len() {
-            assert!(matches!(decompress_lz4(&valid_frame[..truncated_len], 5), Err(BatchError::Decompress { .. })), "{truncated_len}");
+            assert!(
+                matches!(
+                    decompress_lz4(&valid_frame[..truncated_len], 5),
+                    Err(BatchError::Decompress { .. })
+                ),
+                "{truncated_len}"
+            );
         }
         let with_trailing_byte = [&valid_frame[..], b"x"].concat();
-        assert_eq!(decompress_lz4(&with_trailing_byte, 5), Err(BatchError::CompressedTail { codec: Codec::Lz4, bytes: 1 }));
+        assert_eq!(
+            decompress_lz4(&with_trailing_byte, 5),
+            Err(BatchError::CompressedTail { codec: Codec::Lz4, bytes: 1 })
+        );
         let large_block_frame = lz4_frame(&[(LZ4_BLOCK_BYTES as u32 + 1, &[0; LZ4_BLOCK_BYTES + 1])]);
         assert!(matches!(decompress_lz4(&large_block_frame, 1 << 20), Err(BatchError::Decompress { .. })));
         // Test a compressed block that exceeds the cap by one byte, and one that exceeds the block size.

@@ -28,8 +28,9 @@ pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, Bat
     let (mut decoded_records, mut previous_delta) = (Vec::new(), -1);
     for index in 0..view.records_count().max(0).cast_unsigned() {
         let mut headers = Vec::new();
-        let record = reader
-            .read_record(limits, |key, value| headers.push(Header { key: key.to_owned(), value: slice(value) }))?;
+        let record = reader.read_record(limits, |key, value| {
+            headers.push(Header { key: key.to_owned(), value: slice(value) })
+        })?;
         let offset_delta = record.offset_delta;
         if offset_delta <= previous_delta || offset_delta > view.last_offset_delta() {
             return Err(BatchError::Record { index, fault: RecordFault::OffsetDelta(offset_delta) });

@@ -109,7 +109,8 @@ impl<'a> FieldReader<'a> {
 
     fn read_timestamp(&mut self, base_timestamp: i64) -> Result<i64, RecordFault> {
         let delta = varint::read_i64(&mut self.0).map_err(|error| varint_fault(error, "timestamp delta"))?;
-        base_timestamp.checked_add(delta)
+        base_timestamp
+            .checked_add(delta)
             .filter(|time| (0..=MAX_TIMESTAMP).contains(time))
             .ok_or(RecordFault::Timestamp(i128::from(base_timestamp) + i128::from(delta)))
     }

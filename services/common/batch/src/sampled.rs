@@ -90,7 +90,11 @@ mod tests {
         batch.build().unwrap()
     }
 
-    fn sampled_span_ids(batch: &[u8], limit: usize, filter: impl Fn(u32, Timestamp) -> bool) -> Vec<(u32, u64)> {
+    fn sampled_span_ids(
+        batch: &[u8],
+        limit: usize,
+        filter: impl Fn(u32, Timestamp) -> bool,
+    ) -> Vec<(u32, u64)> {
         let sampled_events = sampled(batch, &Limits::DEFAULT, limit, filter).unwrap();
         sampled_events.iter().map(|event| (event.index, event.context.span_id)).collect()
     }
@@ -98,7 +102,11 @@ mod tests {
     #[test]
     fn sampled_events_are_found_whatever_the_codec() {
         for codec in Codec::ALL {
-            assert_eq!(sampled_span_ids(&traced_batch(codec), 10, |_, _| true), [(1, 1), (4, 4), (5, 5)], "{codec}");
+            assert_eq!(
+                sampled_span_ids(&traced_batch(codec), 10, |_, _| true),
+                [(1, 1), (4, 4), (5, 5)],
+                "{codec}"
+            );
         }
     }
 

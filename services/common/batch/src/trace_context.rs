@@ -46,7 +46,8 @@ impl FromStr for TraceContext {
         let is_hex = |part: &str| part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         let mut parts = text.splitn(5, '-');
         let mut next_hex_field = |length| parts.next().filter(|part| part.len() == length && is_hex(part));
-        let (version, trace, span, flags) = (next_hex_field(2), next_hex_field(32), next_hex_field(16), next_hex_field(2));
+        let (version, trace, span, flags) =
+            (next_hex_field(2), next_hex_field(32), next_hex_field(16), next_hex_field(2));
         let (Some(version), Some(trace), Some(span), Some(flags)) = (version, trace, span, flags) else {
             return Err(NoTraceContext);
         };

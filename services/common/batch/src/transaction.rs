@@ -61,7 +61,9 @@ impl Marker {
             producer: batch.producer_id(),
             epoch: batch.producer_epoch(),
             is_committed: i16::from_be_bytes(*record.get(MARKER_KIND_POSITION..)?.first_chunk()?) == 1,
-            transaction_number: i32::from_be_bytes(*record.get(TRANSACTION_NUMBER_POSITION..)?.first_chunk()?),
+            transaction_number: i32::from_be_bytes(
+                *record.get(TRANSACTION_NUMBER_POSITION..)?.first_chunk()?,
+            ),
             fences_previous_epoch: batch.base_sequence() == 0,
         })
     }
@@ -110,8 +112,13 @@ mod tests {
     #[test]
     fn marker_round_trips_and_cannot_be_published() {
         for (is_committed, fences_previous_epoch) in [(true, false), (false, true)] {
-            let marker =
-                Marker { producer: PRODUCER.id, epoch: PRODUCER.epoch, is_committed, transaction_number: 77, fences_previous_epoch };
+            let marker = Marker {
+                producer: PRODUCER.id,
+                epoch: PRODUCER.epoch,
+                is_committed,
+                transaction_number: 77,
+                fences_previous_epoch,
+            };
             let batch = marker.to_batch(Timestamp(1_800_000_000_000)).unwrap();
             let view = BatchView::new(&batch).unwrap();
             assert_eq!((Marker::from_batch(&view), view.crc()), (Some(marker), view.computed_crc()));

@@ -56,7 +56,11 @@ pub fn accept_in_transaction(batch: Bytes, limits: &Limits) -> Result<(Bytes, Ba
     accept_batch(batch, limits, true)
 }
 
-fn accept_batch(batch: Bytes, limits: &Limits, allow_transactional: bool) -> Result<(Bytes, BatchInfo), BatchError> {
+fn accept_batch(
+    batch: Bytes,
+    limits: &Limits,
+    allow_transactional: bool,
+) -> Result<(Bytes, BatchInfo), BatchError> {
     let view = BatchView::new(&batch)?;
     let (info, _) = scan_records(&view, limits, allow_transactional)?;
     // The timestamp was validated, so the cast is lossless.
@@ -102,7 +106,10 @@ fn scan_records<'a>(
         latest_timestamp = reader.read_record(limits, |_, _| {})?.timestamp.max(latest_timestamp);
     }
     if !reader.unread_bytes().is_empty() {
-        return Err(BatchError::RecordsTail { bytes: reader.unread_bytes().len(), events: header.event_count });
+        return Err(BatchError::RecordsTail {
+            bytes: reader.unread_bytes().len(),
+            events: header.event_count,
+        });
     }
     let info = BatchInfo {
         events: header.event_count,

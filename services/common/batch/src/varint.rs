@@ -117,7 +117,10 @@ mod tests {
         assert_eq!(read_i32(&mut &[0x80, 0x80, 0x80, 0x80, 0x80, 0x00][..]), Err(VarintError::Overflow));
         let continuation_bytes = [0xff; 9];
         assert_eq!(read_i64(&mut &[&continuation_bytes[..], &[0x01]].concat()[..]), Ok(i64::MIN));
-        assert_eq!(read_i64(&mut &[&continuation_bytes[..], &[0x02]].concat()[..]), Err(VarintError::Overflow));
+        assert_eq!(
+            read_i64(&mut &[&continuation_bytes[..], &[0x02]].concat()[..]),
+            Err(VarintError::Overflow)
+        );
         assert_eq!(read_i64(&mut &[0xff; 11][..]), Err(VarintError::Overflow));
         assert_eq!(read_i64(&mut &continuation_bytes[..]), Err(VarintError::Truncated));
         assert_eq!(read_i32(&mut &[][..]), Err(VarintError::Truncated));

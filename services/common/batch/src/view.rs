@@ -127,7 +127,11 @@ impl<'a> BatchView<'a> {
     }
 
     /// Runs all checks that do not need the records decompressed.
-    pub(crate) fn check_header(&self, limits: &Limits, allow_transactional: bool) -> Result<CheckedHeader, BatchError> {
+    pub(crate) fn check_header(
+        &self,
+        limits: &Limits,
+        allow_transactional: bool,
+    ) -> Result<CheckedHeader, BatchError> {
         if self.bytes.len() > limits.batch_bytes {
             return Err(BatchError::TooLarge { bytes: self.bytes.len(), limit: limits.batch_bytes });
         }

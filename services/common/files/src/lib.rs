@@ -87,7 +87,7 @@ fn sync_parent_dir(path: &Path) -> io::Result<()> {
 
 /// Does nothing, because directories cannot be opened and synced on non-Unix systems.
 #[cfg(not(unix))]
-fn sync_folder_of(_: &Path) -> io::Result<()> {
+fn sync_parent_dir(_: &Path) -> io::Result<()> {
     Ok(())
 }
 

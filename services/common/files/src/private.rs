@@ -61,7 +61,8 @@ mod tests {
         let key_path = dir.path().join("key");
         fs::write(&key_path, "secret").unwrap();
         let is_root = fs::metadata(&key_path).unwrap().uid() == 0;
-        let accepted = [0o600, 0o400, 0o440, 0o640, 0o660, 0o644].map(|mode| is_safe_with_mode(&key_path, mode));
+        let accepted =
+            [0o600, 0o400, 0o440, 0o640, 0o660, 0o644].map(|mode| is_safe_with_mode(&key_path, mode));
         assert_eq!(accepted, [true, true, is_root, is_root, false, false]);
     }
 

@@ -33,7 +33,9 @@ pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
 
 /// Scans a block as RocksDB does, skipping the rest after an invalid record.
 fn has_recyclable_record(mut block: &[u8]) -> bool {
-    while let Some(&[_, _, _, _, length_low, length_high, record_type]) = block.first_chunk::<RECORD_HEADER_BYTES>() {
+    while let Some(&[_, _, _, _, length_low, length_high, record_type]) =
+        block.first_chunk::<RECORD_HEADER_BYTES>()
+    {
         if RECYCLABLE_RECORD_TYPES.contains(&record_type) {
             return true;
         }
@@ -59,7 +61,9 @@ mod tests {
     fn detects_record_that_would_hang_rocksdb() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, bytes: &[u8]| fs::write(dir.path().join(name), bytes).unwrap();
-        let valid_log = [encode_log_record(1, b"abc"), encode_log_record(2, &[5; 40]), encode_log_record(4, b"")].concat();
+        let valid_log =
+            [encode_log_record(1, b"abc"), encode_log_record(2, &[5; 40]), encode_log_record(4, b"")]
+                .concat();
         write("MANIFEST-000004", &valid_log);
         write("000007.log", &[&valid_log[..], &[0; 100]].concat());
         write("000008.log", &[&valid_log[..], &valid_log[..20]].concat());
@@ -67,7 +71,13 @@ mod tests {
         assert_eq!(find_hanging_rocks_log(dir.path()).unwrap(), None);
         // Put the damage in the second block, as a complete record with one flipped type bit.
         let padding_bytes = LOG_BLOCK_BYTES - valid_log.len() - RECORD_HEADER_BYTES;
-        let blocks = [&valid_log[..], &encode_log_record(1, &vec![0; padding_bytes]), &valid_log, &encode_log_record(1 ^ 4, b"abc")].concat();
+        let blocks = [
+            &valid_log[..],
+            &encode_log_record(1, &vec![0; padding_bytes]),
+            &valid_log,
+            &encode_log_record(1 ^ 4, b"abc"),
+        ]
+        .concat();
         write("000010.log", &blocks);
         assert_eq!(find_hanging_rocks_log(dir.path()).unwrap(), Some(dir.path().join("000010.log")));
     }

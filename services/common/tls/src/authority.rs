@@ -66,9 +66,10 @@ impl IssuedCertificate {
     /// Fails if a file cannot be written.
     pub fn write(&self, dir: &Path, name: &str) -> Result<TlsFiles, TlsError> {
         let (certificate, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
-        for (file, text, readers) in
-            [(&key, &self.key, ReadAccess::Owner), (&certificate, &self.certificate, ReadAccess::SystemDefault)]
-        {
+        for (file, text, readers) in [
+            (&key, &self.key, ReadAccess::Owner),
+            (&certificate, &self.certificate, ReadAccess::SystemDefault),
+        ] {
             replace(file, text.as_bytes(), readers)
                 .map_err(|error| TlsError::Other(format!("cannot write {}: {error}", file.display())))?;
         }
@@ -163,7 +164,10 @@ impl Authority {
 
     /// Returns the CA's own certificate and key in PEM form.
     pub fn certificate_and_key(&self) -> IssuedCertificate {
-        IssuedCertificate { certificate: self.certificate_pem.clone(), key: self.issuer.key().serialize_pem() }
+        IssuedCertificate {
+            certificate: self.certificate_pem.clone(),
+            key: self.issuer.key().serialize_pem(),
+        }
     }
 
     /// Returns the CA's validity period, which also bounds the certificates that it signs.

@@ -104,7 +104,8 @@ impl ClientTls {
                 (config.clone(), name.clone(), ExpectedPeer::Host(name))
             }
             ServerIdentity::Node(node) => {
-                let name = ServerName::try_from(node.dns_name()).map_err(|_| invalid_host_error(&node.dns_name()))?;
+                let name = ServerName::try_from(node.dns_name())
+                    .map_err(|_| invalid_host_error(&node.dns_name()))?;
                 let expected_peer = ExpectedPeer::Node(*node);
                 let verifier = Verifier { trust: trust.clone(), expected_peer: Some(expected_peer.clone()) };
                 let mut config = ClientConfig::clone(config);

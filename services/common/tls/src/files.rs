@@ -63,7 +63,9 @@ fn read_error(file: &Path, error: &std::io::Error) -> TlsError {
 /// Reads a private key, unless it is encrypted or other users can read it too.
 pub(crate) fn read_private_key(key_path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut file = File::open(key_path).map_err(|error| read_error(key_path, &error))?;
-    if let Some(mode) = meridian_files::exposed_mode(&file, key_path).map_err(|error| read_error(key_path, &error))? {
+    if let Some(mode) =
+        meridian_files::exposed_mode(&file, key_path).map_err(|error| read_error(key_path, &error))?
+    {
         return Err(TlsError::KeyExposed { key: key_path.to_owned(), mode });
     }
     let mut text = Vec::new();

@@ -92,7 +92,11 @@ impl CertificateNames {
     }
 
     /// Checks that the certificate is valid at `now`.
-    pub(crate) fn check_validity_period(&self, owner: CertificateOwner, now: SystemTime) -> Result<(), TlsError> {
+    pub(crate) fn check_validity_period(
+        &self,
+        owner: CertificateOwner,
+        now: SystemTime,
+    ) -> Result<(), TlsError> {
         if now > self.not_after {
             return Err(TlsError::Expired { owner, expired: self.not_after, now });
         }

@@ -42,7 +42,8 @@ where
     let name = ServerName::try_from(host.to_owned())
         .map_err(|_| TlsError::Other(format!("{host:?} is neither a host name nor an IP address")))?;
     let handshake_result = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
-    let stream = handshake_result.map_err(|error| TlsError::from_io(&error, &CertificateOwner::Server, None))?;
+    let stream =
+        handshake_result.map_err(|error| TlsError::from_io(&error, &CertificateOwner::Server, None))?;
     let empty_store = Arc::new(CertificateStore::empty(TlsRole::Client));
     Ok(MaybeTlsStream::tls(TlsStream::Client(stream), empty_store, CertificateOwner::Server, None))
 }
@@ -63,7 +64,9 @@ impl ServerCertVerifier for AnyCaVerifier {
         name_check.map_err(|error| peer_port_error(end_entity, host).unwrap_or(error))?;
         let names =
             CertificateNames::from_der(end_entity).map_err(|reason| TlsError::Other(reason).into_rustls())?;
-        names.check_validity_period(CertificateOwner::Server, SystemTime::now()).map_err(TlsError::into_rustls)?;
+        names
+            .check_validity_period(CertificateOwner::Server, SystemTime::now())
+            .map_err(TlsError::into_rustls)?;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -79,7 +79,8 @@ impl ServerTls {
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let handshake_result = timeout(HANDSHAKE_TIMEOUT, self.handshake(io)).await;
-        let handshake_result = handshake_result.unwrap_or(Err(TlsError::HandshakeTimeout { timeout: HANDSHAKE_TIMEOUT }));
+        let handshake_result =
+            handshake_result.unwrap_or(Err(TlsError::HandshakeTimeout { timeout: HANDSHAKE_TIMEOUT }));
         match &handshake_result {
             Ok(stream) if stream.is_encrypted() => self.store.record_accepted(),
             Ok(_) => {}
@@ -97,7 +98,8 @@ impl ServerTls {
         let loaded_config = self.store.current();
         let mut io = ReadAhead::new(io);
         let first_bytes = io.peek().await.map_err(connection_error)?;
-        let speaks_tls = first_bytes.first().ok_or(TlsError::ConnectionClosed)? == &TLS_HANDSHAKE_CONTENT_TYPE;
+        let speaks_tls =
+            first_bytes.first().ok_or(TlsError::ConnectionClosed)? == &TLS_HANDSHAKE_CONTENT_TYPE;
         let config = match (&loaded_config.server_config, speaks_tls) {
             (Some(config), true) => config.clone(),
             (_, false) if self.allows_plaintext => return Ok(MaybeTlsStream::plain_buffered(io)),

@@ -170,7 +170,11 @@ impl CertificateStore {
             role,
             files,
             loaded_config: ArcSwap::from_pointee(loaded),
-            reload_state: Mutex::new(ReloadState { checked_at: Instant::now(), active_contents, invalid_contents: None }),
+            reload_state: Mutex::new(ReloadState {
+                checked_at: Instant::now(),
+                active_contents,
+                invalid_contents: None,
+            }),
             successful_reloads: AtomicU64::new(0),
             failed_reloads: AtomicU64::new(0),
             accepted_connections: AtomicU64::new(0),
@@ -195,7 +199,8 @@ impl CertificateStore {
             return Ok(false);
         }
         let loaded = latest_contents.clone().and_then(|contents| {
-            let same_trust = contents.ca == reload_state.active_contents.ca && contents.crl == reload_state.active_contents.crl;
+            let same_trust = contents.ca == reload_state.active_contents.ca
+                && contents.crl == reload_state.active_contents.crl;
             let generation = self.loaded_config.load().trust_generation + u64::from(!same_trust);
             Ok((load_config(self.role, &self.files, &contents, generation)?, contents))
         });
@@ -263,10 +268,11 @@ impl CertificateStore {
     /// Counts and logs a rejected connection. The same error is logged as a warning at most once a minute.
     pub fn record_rejected(&self, from: SocketAddr, error: &TlsError) {
         self.rejected_connections.fetch_add(1, Ordering::Relaxed);
-        let mut last_logged_rejection = self.last_logged_rejection.lock().unwrap_or_else(PoisonError::into_inner);
-        let should_log = last_logged_rejection
-            .as_ref()
-            .is_none_or(|(last_error, logged_at)| last_error != error || logged_at.elapsed() >= REJECTION_LOG_INTERVAL);
+        let mut last_logged_rejection =
+            self.last_logged_rejection.lock().unwrap_or_else(PoisonError::into_inner);
+        let should_log = last_logged_rejection.as_ref().is_none_or(|(last_error, logged_at)| {
+            last_error != error || logged_at.elapsed() >= REJECTION_LOG_INTERVAL
+        });
         // Health checks and port scans just close the connection, and are not worth a warning.
         if *error == TlsError::ConnectionClosed || !should_log {
             tracing::debug!(listener = self.listener_name(), %from, %error, "a connection was refused");
@@ -336,8 +342,10 @@ impl CertificateStore {
     pub fn rejection_reason(&self) -> Option<String> {
         self.check_local_certificate().err().map(|error| error.to_string()).or_else(|| {
             let rejected_by = self.rejected_by.lock().unwrap_or_else(PoisonError::into_inner);
-            let recent_rejection = rejected_by.iter().find(|(_, (_, rejected_at))| rejected_at.elapsed() < PEER_REJECTION_TTL);
-            recent_rejection.map(|(node, (reason, _))| format!("node {node} refused the certificate: {reason}"))
+            let recent_rejection =
+                rejected_by.iter().find(|(_, (_, rejected_at))| rejected_at.elapsed() < PEER_REJECTION_TTL);
+            recent_rejection
+                .map(|(node, (reason, _))| format!("node {node} refused the certificate: {reason}"))
         })
     }
 
@@ -371,7 +379,9 @@ fn load_config(
             return Err(TlsError::NoAuthority);
         }
         TlsRole::Listener(_) if files.ca.is_none() => None,
-        TlsRole::Listener(_) | TlsRole::Client => Some(Arc::new(TrustStore::read(files, contents, trust_generation)?)),
+        TlsRole::Listener(_) | TlsRole::Client => {
+            Some(Arc::new(TrustStore::read(files, contents, trust_generation)?))
+        }
     };
     if let (TlsRole::Listener(Audience::Nodes(local_node)), Some(LocalCertificate { names, .. })) =
         (role, &local_certificate)
@@ -405,7 +415,14 @@ fn load_config(
         }
         None => None,
     };
-    Ok(LoadedConfig { trust_generation, trust, server_config: server, client_config: client, local_certificate, ca_expires })
+    Ok(LoadedConfig {
+        trust_generation,
+        trust,
+        server_config: server,
+        client_config: client,
+        local_certificate,
+        ca_expires,
+    })
 }
 
 impl LocalCertificate {
@@ -415,15 +432,16 @@ impl LocalCertificate {
             .map_err(|reason| TlsError::Malformed { file: certificate.to_owned(), reason })?;
         let is_ca = parse_x509_certificate(&chain[0]).is_ok_and(|(_, parsed)| parsed.is_ca());
         let private_key = files::parse_private_key(key, &contents.key)?;
-        let certified_key = CertifiedKey::from_der(chain, private_key, &provider()).map_err(|error| match error {
-            rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-                TlsError::KeyMismatch { key: key.to_owned(), certificate: certificate.to_owned() }
-            }
-            rustls::Error::InvalidCertificate(_) => {
-                TlsError::from_rustls(&error, &CertificateOwner::Local(certificate.to_owned()), None)
-            }
-            error => TlsError::Malformed { file: key.to_owned(), reason: error.to_string() },
-        })?;
+        let certified_key =
+            CertifiedKey::from_der(chain, private_key, &provider()).map_err(|error| match error {
+                rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+                    TlsError::KeyMismatch { key: key.to_owned(), certificate: certificate.to_owned() }
+                }
+                rustls::Error::InvalidCertificate(_) => {
+                    TlsError::from_rustls(&error, &CertificateOwner::Local(certificate.to_owned()), None)
+                }
+                error => TlsError::Malformed { file: key.to_owned(), reason: error.to_string() },
+            })?;
         Ok(Self { key: Arc::new(certified_key), names, is_ca })
     }
 }

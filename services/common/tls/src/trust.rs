@@ -135,7 +135,9 @@ impl TrustStore {
     pub fn check_local(&self, local_node: NodeName, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
         let (end_entity, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
         let roles = [ExpectedPeer::NodeOf(local_node.cluster), ExpectedPeer::Node(local_node)];
-        roles.iter().try_for_each(|expected| self.verify_peer(expected, end_entity, intermediates, UnixTime::now()))
+        roles
+            .iter()
+            .try_for_each(|expected| self.verify_peer(expected, end_entity, intermediates, UnixTime::now()))
     }
 
     /// Checks that a server's certificate is valid and signed by a trusted CA, ignoring its names.
@@ -272,7 +274,9 @@ impl ClientCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let expected = self.expected_peer.as_ref().unwrap_or(&ExpectedPeer::Client);
-        self.trust.verify_peer(expected, end_entity, intermediates, now).map(|()| ClientCertVerified::assertion())
+        self.trust
+            .verify_peer(expected, end_entity, intermediates, now)
+            .map(|()| ClientCertVerified::assertion())
     }
 
     impl_signature_checks!();
@@ -289,7 +293,9 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         let host = || ExpectedPeer::Host(host.to_owned());
         let expected = self.expected_peer.clone().unwrap_or_else(host);
-        self.trust.verify_peer(&expected, end_entity, intermediates, now).map(|()| ServerCertVerified::assertion())
+        self.trust
+            .verify_peer(&expected, end_entity, intermediates, now)
+            .map(|()| ServerCertVerified::assertion())
     }
 
     impl_signature_checks!();

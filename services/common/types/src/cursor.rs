@@ -77,7 +77,9 @@ impl Cursor {
     /// Returns the cursor's lanes and their next offsets, sorted by origin and partition.
     pub fn lanes(&self) -> impl Iterator<Item = (Lane, Offset)> + '_ {
         let stream = self.stream;
-        self.next_offsets.iter().map(move |(&(origin, partition), &next)| (Lane { stream, partition, origin }, next))
+        self.next_offsets
+            .iter()
+            .map(move |(&(origin, partition), &next)| (Lane { stream, partition, origin }, next))
     }
 
     /// Returns whether this cursor is at or past `other` in every lane.
@@ -88,7 +90,8 @@ impl Cursor {
 
     /// Encodes the cursor as opaque bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + ENTRY_BYTES * self.next_offsets.len() + CHECKSUM_BYTES);
+        let mut bytes =
+            Vec::with_capacity(HEADER_BYTES + ENTRY_BYTES * self.next_offsets.len() + CHECKSUM_BYTES);
         bytes.push(CURSOR_FORMAT_VERSION);
         bytes.extend_from_slice(&self.stream.0.to_le_bytes());
         bytes.extend_from_slice(&(self.next_offsets.len() as u32).to_le_bytes());
@@ -140,7 +143,12 @@ impl Cursor {
 }
 
 fn u32_at(bytes: &[u8], byte_offset: usize) -> u32 {
-    u32::from_le_bytes([bytes[byte_offset], bytes[byte_offset + 1], bytes[byte_offset + 2], bytes[byte_offset + 3]])
+    u32::from_le_bytes([
+        bytes[byte_offset],
+        bytes[byte_offset + 1],
+        bytes[byte_offset + 2],
+        bytes[byte_offset + 3],
+    ])
 }
 
 fn u64_at(bytes: &[u8], byte_offset: usize) -> u64 {

@@ -69,7 +69,8 @@ where
 }
 
 fn buffer_settings<M: 'static>() -> BufferSettings {
-    let carries_log_chunks = [TypeId::of::<LinkResponse>(), TypeId::of::<Word>()].contains(&TypeId::of::<M>());
+    let carries_log_chunks =
+        [TypeId::of::<LinkResponse>(), TypeId::of::<Word>()].contains(&TypeId::of::<M>());
     if carries_log_chunks {
         BufferSettings::new(CHUNK_BUFFER_BYTES, CHUNK_BUFFER_BYTES)
     } else {
@@ -207,7 +208,11 @@ mod tests {
         for (events, headers) in [(0, 0), (1, 1), (MAX_PUBLISH_EVENTS, 10), (100, MAX_PUBLISH_HEADERS / 100)]
         {
             let counts = PublishCounts { events, headers: events * headers };
-            assert_eq!(count_publish_request(&encode_publish_request(events, headers)), Ok(counts), "{events} × {headers}");
+            assert_eq!(
+                count_publish_request(&encode_publish_request(events, headers)),
+                Ok(counts),
+                "{events} × {headers}"
+            );
         }
         for (events, headers) in
             [(MAX_PUBLISH_EVENTS + 1, 0), (1, MAX_PUBLISH_HEADERS + 1), (101, MAX_PUBLISH_HEADERS / 100)]
@@ -255,9 +260,13 @@ mod tests {
             request.batch = Bytes::new();
             let frame_bytes = [encode_frame_head(&request, 4, len), batch.clone()].concat();
             let total_len = u32::try_from(frame_bytes.len() - GRPC_PREFIX_BYTES).unwrap();
-            assert_eq!((frame_bytes[0], &frame_bytes[1..GRPC_PREFIX_BYTES]), (0, &total_len.to_be_bytes()[..]));
+            assert_eq!(
+                (frame_bytes[0], &frame_bytes[1..GRPC_PREFIX_BYTES]),
+                (0, &total_len.to_be_bytes()[..])
+            );
             request.batch = batch;
-            let decoded = decode::<v1::PublishBatchesRequest>(Bytes::from(frame_bytes).slice(GRPC_PREFIX_BYTES..));
+            let decoded =
+                decode::<v1::PublishBatchesRequest>(Bytes::from(frame_bytes).slice(GRPC_PREFIX_BYTES..));
             assert_eq!(decoded.as_ref(), Ok(&request), "{len}");
         }
     }

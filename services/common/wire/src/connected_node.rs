@@ -43,7 +43,11 @@ mod tests {
         let mut extensions = Extensions::new();
         assert_eq!(ConnectedNode::verify_claimed_node(&extensions, NodeId(3)), Ok(()));
         extensions.insert(ConnectedNode(None));
-        assert_eq!(ConnectedNode::verify_claimed_node(&extensions, NodeId(3)), Ok(()), "a plain connection names nobody");
+        assert_eq!(
+            ConnectedNode::verify_claimed_node(&extensions, NodeId(3)),
+            Ok(()),
+            "a plain connection names nobody"
+        );
         extensions.insert(ConnectedNode(Some(NodeId(3))));
         assert_eq!(ConnectedNode::verify_claimed_node(&extensions, NodeId(3)), Ok(()));
         let error = ConnectedNode::verify_claimed_node(&extensions, NodeId(4)).unwrap_err();

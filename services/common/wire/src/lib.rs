@@ -11,7 +11,8 @@ mod rpc;
 
 pub use codec::{
     BoundedCodec, BoundedDecoder, GRPC_PREFIX_BYTES, MAX_HTTP_FRAME_BYTES, MAX_PUBLISH_EVENTS,
-    MAX_PUBLISH_HEADERS, PublishCounts, count_publish_request, decode, encode_frame_head, append_grpc_frame, encode_grpc_frame,
+    MAX_PUBLISH_HEADERS, PublishCounts, append_grpc_frame, count_publish_request, decode, encode_frame_head,
+    encode_grpc_frame,
 };
 pub use connected_node::ConnectedNode;
 pub use convert::{WireError, parse_origin, parse_uuid};

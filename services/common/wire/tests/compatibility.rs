@@ -91,9 +91,15 @@ fn method_fact(service: &str, method: &MethodDescriptorProto) -> String {
 }
 
 /// Returns the schema properties that `new_schema` removes or changes, and those that it adds.
-fn diff_schemas(old_schema: &FileDescriptorSet, new_schema: &FileDescriptorSet) -> (Vec<String>, Vec<String>) {
+fn diff_schemas(
+    old_schema: &FileDescriptorSet,
+    new_schema: &FileDescriptorSet,
+) -> (Vec<String>, Vec<String>) {
     let (old_schema, new_schema) = (schema_facts(old_schema), schema_facts(new_schema));
-    (old_schema.difference(&new_schema).cloned().collect(), new_schema.difference(&old_schema).cloned().collect())
+    (
+        old_schema.difference(&new_schema).cloned().collect(),
+        new_schema.difference(&old_schema).cloned().collect(),
+    )
 }
 
 fn current_descriptors() -> FileDescriptorSet {
@@ -168,7 +174,11 @@ fn find_message<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut Descr
     messages.find(|message| message.name() == name).unwrap_or_else(|| panic!("message {name} not found"))
 }
 
-fn find_field<'a>(set: &'a mut FileDescriptorSet, message_name: &str, name: &str) -> &'a mut FieldDescriptorProto {
+fn find_field<'a>(
+    set: &'a mut FileDescriptorSet,
+    message_name: &str,
+    name: &str,
+) -> &'a mut FieldDescriptorProto {
     let mut fields = find_message(set, message_name).field.iter_mut();
     fields
         .find(|field| field.name() == name)
@@ -258,7 +268,11 @@ fn detects_every_kind_of_breaking_change() {
             },
             "value meridian.v1.Durability.Level.LEVEL_REGIONS = 2",
         ),
-        ("an enum is removed", |set| find_message(set, "Link").enum_type.clear(), "enum meridian.v1.Link.State"),
+        (
+            "an enum is removed",
+            |set| find_message(set, "Link").enum_type.clear(),
+            "enum meridian.v1.Link.State",
+        ),
         (
             "a message is removed",
             |set| {

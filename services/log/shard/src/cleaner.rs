@@ -104,7 +104,8 @@ impl Cleaner {
         disk_full_policy: DiskFullPolicy,
     ) -> Self {
         reader.retention_holds().init(applied_marks(reader.index()).unwrap_or_default());
-        let pressure = DiskPressure::new(reader.clone(), writer.clone(), retention_lookup.clone(), disk_full_policy);
+        let pressure =
+            DiskPressure::new(reader.clone(), writer.clone(), retention_lookup.clone(), disk_full_policy);
         let (oldest_event_cache, compacted_files, due_files, retry_schedule) = Default::default();
         let (retention_clock, throttle) = Default::default();
         let (now, is_space_low, is_out_of_space) = (Timestamp(0), false, false);
@@ -133,8 +134,9 @@ impl Cleaner {
         let mut report = CleanupReport::default();
         // Check free space too, because the writer also reports being full when the process has run out of file
         // descriptors.
-        let lacks_space =
-            || self.writer.shortfall_bytes(self.writer.file_bytes()).is_ok_and(|missing_bytes| missing_bytes > 0);
+        let lacks_space = || {
+            self.writer.shortfall_bytes(self.writer.file_bytes()).is_ok_and(|missing_bytes| missing_bytes > 0)
+        };
         let is_full = self.writer.is_full() && lacks_space();
         self.reader.retention_holds().begin_pass(now, applied_marks(self.reader.index())?, is_full);
         let live_bytes = self.trim_expired(now, &mut report)?;
@@ -154,7 +156,8 @@ impl Cleaner {
             }
             files_to_compact.retain(|file| *file != active_file);
         }
-        (self.due_files, self.is_space_low, self.is_out_of_space) = (files_to_compact.clone(), shortfall_bytes > 0, false);
+        (self.due_files, self.is_space_low, self.is_out_of_space) =
+            (files_to_compact.clone(), shortfall_bytes > 0, false);
         self.update_throttle();
         Ok((report, files_to_compact))
     }
@@ -174,9 +177,18 @@ impl Cleaner {
         let (volume, dead_bytes_by_file) = (self.reader.volume(), self.reader.index().dead_bytes_by_file());
         let (active_file, write_position) = volume.write_position();
         let file_bytes = self.writer.file_bytes();
-        let live_bytes_in = |file: &u64| file_bytes.saturating_sub(dead_bytes_by_file.get(file).map_or(0, |dead_bytes_by_file| dead_bytes_by_file.bytes));
+        let live_bytes_in = |file: &u64| {
+            file_bytes.saturating_sub(
+                dead_bytes_by_file.get(file).map_or(0, |dead_bytes_by_file| dead_bytes_by_file.bytes),
+            )
+        };
         let bytes_to_rewrite = self.due_files.iter().map(live_bytes_in).sum();
-        self.throttle.update(Instant::now(), active_file * file_bytes + write_position, volume.stored_bytes(), bytes_to_rewrite);
+        self.throttle.update(
+            Instant::now(),
+            active_file * file_bytes + write_position,
+            volume.stored_bytes(),
+            bytes_to_rewrite,
+        );
     }
 
     /// Compacts a file, or schedules a retry if that is not possible now. Blocks.
@@ -213,7 +225,8 @@ impl Cleaner {
             if is_age_only && retention.max_age.is_none() {
                 continue;
             }
-            let oldest_received_at = self.oldest_event_cache.cached_receive_time(lane, state.start).filter(|_| is_age_only);
+            let oldest_received_at =
+                self.oldest_event_cache.cached_receive_time(lane, state.start).filter(|_| is_age_only);
             if let (Some(oldest_received_at), Some(age)) = (oldest_received_at, retention.max_age)
                 && now < add_duration(oldest_received_at, age)
             {
@@ -243,7 +256,8 @@ impl Cleaner {
     /// is low, files with less dead data are added until `shortfall_bytes` is covered.
     fn select_due_files(&self, now: Timestamp, active_file: u64, shortfall_bytes: u64) -> Vec<u64> {
         let blocking_files = self.writer.files_blocking_release();
-        let is_deferred = |file| self.retry_schedule.get(&file).is_some_and(|(retry_at, _)| Instant::now() < *retry_at);
+        let is_deferred =
+            |file| self.retry_schedule.get(&file).is_some_and(|(retry_at, _)| Instant::now() < *retry_at);
         let mut dead_files = self.reader.index().dead_bytes_by_file();
         if let Some(blocking_files) = blocking_files.clone() {
             let files = self.reader.volume().all_files().into_iter().map(|(file, _)| file);
@@ -257,7 +271,9 @@ impl Cleaner {
         let (is_urgent, mut shortfall_bytes) = (shortfall_bytes > 0, shortfall_bytes);
         let recent_cutoff = now.0.saturating_sub(millis(self.config.interval * COMPACTION_DELAY_PASSES));
         let is_still_expiring = |dead: &DeadBytes| {
-            !is_urgent && dead.first_dead_at.0 > recent_cutoff && !self.pressure.is_dead_fraction(dead.bytes, 1)
+            !is_urgent
+                && dead.first_dead_at.0 > recent_cutoff
+                && !self.pressure.is_dead_fraction(dead.bytes, 1)
         };
         candidates.retain(|(file, dead)| {
             let has_enough_dead_data = if *file == active_file {
@@ -282,8 +298,10 @@ impl Cleaner {
     /// `MIN_FILES_FOR_RESERVE` due files fits in it.
     fn should_use_reserve(&self) -> bool {
         let plans = self.due_files.iter().filter_map(|file| self.plan_compaction(*file).ok().flatten());
-        let live_bytes_per_file: Vec<u64> = plans.take(MIN_FILES_FOR_RESERVE).map(|plan| plan.live_bytes()).collect();
-        live_bytes_per_file.len() == MIN_FILES_FOR_RESERVE && live_bytes_per_file.iter().sum::<u64>() <= self.writer.file_bytes()
+        let live_bytes_per_file: Vec<u64> =
+            plans.take(MIN_FILES_FOR_RESERVE).map(|plan| plan.live_bytes()).collect();
+        live_bytes_per_file.len() == MIN_FILES_FOR_RESERVE
+            && live_bytes_per_file.iter().sum::<u64>() <= self.writer.file_bytes()
     }
 
     /// Returns whether the dead data is older than `max_dead_age`.
@@ -344,17 +362,22 @@ impl Cleaner {
     /// one new file.
     pub fn should_release(&self) -> bool {
         let dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
-        let is_overdue = |file| dead_bytes_by_file.get(file).is_none_or(|dead_bytes_by_file| self.is_overdue(dead_bytes_by_file));
-        self.compacted_files.len() > 1 || (!self.writer.is_full() && self.compacted_files.keys().any(is_overdue))
+        let is_overdue = |file| {
+            dead_bytes_by_file.get(file).is_none_or(|dead_bytes_by_file| self.is_overdue(dead_bytes_by_file))
+        };
+        self.compacted_files.len() > 1
+            || (!self.writer.is_full() && self.compacted_files.keys().any(is_overdue))
     }
 
     /// Releases the compacted files, and returns those that may be removed. The index must have been flushed since they
     /// were compacted.
     pub fn release_compacted_files(&mut self) -> Vec<u64> {
-        let files: Vec<(u64, u64)> = self.compacted_files.iter().map(|(file, last_round)| (*file, *last_round)).collect();
+        let files: Vec<(u64, u64)> =
+            self.compacted_files.iter().map(|(file, last_round)| (*file, *last_round)).collect();
         let shard_applied_marks = applied_marks(self.reader.index()).unwrap_or_default();
         // The error can be ignored: the volume writer hits the same disk failure and ends the process.
-        let released_files = self.writer.release(&files, &shard_applied_marks).ok().flatten().unwrap_or_default();
+        let released_files =
+            self.writer.release(&files, &shard_applied_marks).ok().flatten().unwrap_or_default();
         released_files.iter().for_each(|file| _ = self.compacted_files.remove(file));
         released_files
     }

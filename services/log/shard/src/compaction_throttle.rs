@@ -31,7 +31,8 @@ impl CompactionThrottle {
             written_bytes.saturating_sub(previous_sample) as f64 / seconds
         });
         let (due_bytes, stored_bytes) = (due_bytes as f64, (stored_bytes as f64).max(1.0));
-        self.target_bytes_per_sec = (due_bytes / COMPACTION_TARGET_SECS).max(due_bytes * growth_bytes_per_sec / (MAX_GROWTH_RATIO * stored_bytes));
+        self.target_bytes_per_sec = (due_bytes / COMPACTION_TARGET_SECS)
+            .max(due_bytes * growth_bytes_per_sec / (MAX_GROWTH_RATIO * stored_bytes));
     }
 
     /// Returns how long to pause after writing `bytes` in `elapsed`.

@@ -102,7 +102,11 @@ impl RangeState {
         });
     }
 
-    fn next_row(&mut self, index: &Index, rows_per_lookup: usize) -> Result<Option<IndexedFrame>, IndexError> {
+    fn next_row(
+        &mut self,
+        index: &Index,
+        rows_per_lookup: usize,
+    ) -> Result<Option<IndexedFrame>, IndexError> {
         let LaneRange { lane, start, end, .. } = self.range;
         loop {
             while let Some(row) = self.buffered_rows.pop() {
@@ -161,7 +165,8 @@ impl DigestPass {
         let (min, max) = ROWS_PER_LANE_BOUNDS;
         let rows_per_lookup = (MAX_BUFFERED_ROWS / self.ranges.len()).clamp(min, max);
         self.ranges[range_index].advance(self.reader.index(), rows_per_lookup);
-        self.next_frames.extend(self.ranges[range_index].next_frame.map(|row| Reverse((row.location, range_index))));
+        self.next_frames
+            .extend(self.ranges[range_index].next_frame.map(|row| Reverse((row.location, range_index))));
     }
 
     /// Reads and digests the next extent (a run of nearby frames on disk). Returns `false` if none is left.
@@ -226,11 +231,16 @@ impl DigestPass {
 
 /// Returns whether the next frame is close enough on disk to be fetched in the same read as the frames collected so
 /// far.
-fn extends_extent(first_location: FrameLocation, last_location: FrameLocation, next_location: FrameLocation) -> bool {
+fn extends_extent(
+    first_location: FrameLocation,
+    last_location: FrameLocation,
+    next_location: FrameLocation,
+) -> bool {
     let extent_end = last_location.byte_offset + u64::from(last_location.len);
     next_location.file_number == first_location.file_number
         && (extent_end..=extent_end + MAX_GAP_BYTES).contains(&next_location.byte_offset)
-        && next_location.byte_offset + u64::from(next_location.len) <= first_location.byte_offset + MAX_EXTENT_BYTES
+        && next_location.byte_offset + u64::from(next_location.len)
+            <= first_location.byte_offset + MAX_EXTENT_BYTES
 }
 
 impl Reader {

@@ -23,8 +23,9 @@ impl DigestThrottle {
         if self.volume_end.replace(volume_end).is_some_and(|previous_end| previous_end != volume_end) {
             self.last_write_at = Some(now);
         }
-        let is_writing =
-            self.last_write_at.is_some_and(|last_write_at| now.duration_since(last_write_at) < WRITE_ACTIVITY_WINDOW);
+        let is_writing = self
+            .last_write_at
+            .is_some_and(|last_write_at| now.duration_since(last_write_at) < WRITE_ACTIVITY_WINDOW);
         if is_writing { (elapsed * PAUSE_FACTOR).min(MAX_DIGEST_PAUSE) } else { Duration::ZERO }
     }
 }
@@ -49,6 +50,9 @@ mod tests {
             "a moment ago"
         );
         assert_eq!(throttle.pause_after(ms(2), (1, 4096), start + WRITE_ACTIVITY_WINDOW), Duration::ZERO);
-        assert_eq!(throttle.pause_after(ms(9_000), (1, 8192), start + WRITE_ACTIVITY_WINDOW), MAX_DIGEST_PAUSE);
+        assert_eq!(
+            throttle.pause_after(ms(9_000), (1, 8192), start + WRITE_ACTIVITY_WINDOW),
+            MAX_DIGEST_PAUSE
+        );
     }
 }

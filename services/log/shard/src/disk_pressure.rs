@@ -97,14 +97,19 @@ impl DiskPressure {
     /// Returns how many more bytes should be free. `live_bytes` is the total that all lanes retain.
     pub fn space_shortfall(&mut self, live_bytes: u64) -> u64 {
         let (file_bytes, volume) = (self.writer.file_bytes(), self.reader.volume());
-        let dead_bytes: u64 = self.reader.index().dead_bytes_by_file().into_values().map(|dead_bytes| dead_bytes.bytes).sum();
+        let dead_bytes: u64 =
+            self.reader.index().dead_bytes_by_file().into_values().map(|dead_bytes| dead_bytes.bytes).sum();
         self.live_bytes = live_bytes;
-        self.frame_bytes_per_file = scale_down(file_bytes, live_bytes.saturating_add(dead_bytes), volume.stored_bytes());
+        self.frame_bytes_per_file =
+            scale_down(file_bytes, live_bytes.saturating_add(dead_bytes), volume.stored_bytes());
         let (active_file, write_position) = volume.write_position();
         let total_written_bytes = active_file * file_bytes + write_position;
-        let recent_bytes = total_written_bytes.saturating_sub(self.written_bytes.replace(total_written_bytes).unwrap_or(total_written_bytes));
+        let recent_bytes = total_written_bytes
+            .saturating_sub(self.written_bytes.replace(total_written_bytes).unwrap_or(total_written_bytes));
         // A disk error is ignored here, because the volume writer reports it.
-        self.writer.shortfall_bytes(required_headroom(file_bytes, recent_bytes, volume.stored_bytes())).unwrap_or(0)
+        self.writer
+            .shortfall_bytes(required_headroom(file_bytes, recent_bytes, volume.stored_bytes()))
+            .unwrap_or(0)
     }
 
     /// Returns whether `bytes` is at least 1/`divisor` of a file's frame bytes.
@@ -115,7 +120,11 @@ impl DiskPressure {
     /// Returns the space freed by compacting a file with `dead_bytes` of dead data, or 0 if that is not worthwhile.
     pub fn reclaimable_bytes(&self, dead_bytes: u64) -> u64 {
         let live_bytes = self.frame_bytes_per_file.saturating_sub(dead_bytes);
-        if self.is_dead_fraction(dead_bytes, MIN_DEAD_DIVISOR) { self.writer.file_bytes() - live_bytes } else { 0 }
+        if self.is_dead_fraction(dead_bytes, MIN_DEAD_DIVISOR) {
+            self.writer.file_bytes() - live_bytes
+        } else {
+            0
+        }
     }
 
     /// Deletes the oldest events until compaction can free `shortfall_bytes`, if the policy allows it.
@@ -126,7 +135,9 @@ impl DiskPressure {
         now: Timestamp,
     ) -> Result<Vec<EarlyDrop>, IndexError> {
         let (mut early_drops, mut bytes, mut events) = (Vec::new(), 0, 0);
-        let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else { return Ok(early_drops) };
+        let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else {
+            return Ok(early_drops);
+        };
         // Subtract the space that compaction is about to reclaim, so that no more events are deleted than necessary.
         // The active file is excluded because it frees none.
         let (last, _) = self.reader.volume().write_position();
@@ -185,7 +196,10 @@ impl DiskPressure {
 
     /// Returns the lanes of streams with a retention limit, oldest events first. Empty if together they are too small
     /// to free any space.
-    fn lanes_with_retention(&self, oldest_event_cache: &mut OldestEventCache) -> Result<LanesByAgeHeap, IndexError> {
+    fn lanes_with_retention(
+        &self,
+        oldest_event_cache: &mut OldestEventCache,
+    ) -> Result<LanesByAgeHeap, IndexError> {
         let (mut lanes, mut live_bytes) = (LanesByAgeHeap::new(), 0);
         for (lane, state) in self.reader.index().all_lanes()? {
             let retention = if state.start < state.end { (self.retention_lookup)(lane.stream) } else { None };
@@ -215,7 +229,8 @@ impl DiskPressure {
             if frame.seq > mirrored_seq || bytes >= max_bytes {
                 break;
             }
-            (chunk_end, bytes) = (Some((frame.next_offset(), frame.seq)), bytes + u64::from(frame.location.len));
+            (chunk_end, bytes) =
+                (Some((frame.next_offset(), frame.seq)), bytes + u64::from(frame.location.len));
         }
         Ok(chunk_end)
     }
@@ -233,7 +248,10 @@ fn scale_down(value: u64, numerator: u64, denominator: u64) -> u64 {
 /// Returns the free space to maintain: twice the bytes written since the last pass, because deleted data frees its
 /// space only by the next pass.
 fn required_headroom(file_bytes: u64, recent_bytes: u64, stored_bytes: u64) -> u64 {
-    recent_bytes.saturating_mul(2).min(stored_bytes / MAX_HEADROOM_DIVISOR).max(MIN_HEADROOM_FILES * file_bytes)
+    recent_bytes
+        .saturating_mul(2)
+        .min(stored_bytes / MAX_HEADROOM_DIVISOR)
+        .max(MIN_HEADROOM_FILES * file_bytes)
 }
 
 #[cfg(test)]

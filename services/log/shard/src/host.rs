@@ -23,7 +23,7 @@ use crate::disk_pressure::DiskFullPolicy;
 use crate::task::{PartitionCounts, PendingFrame, ShardTask};
 use crate::{
     OpenPlan, Peers, Placement, Reader, Recovery, RepairError, Replica, RetentionLookup, ShardHandle,
-    ShardKind, TailCache, ShardTotals, VerifiedFrames, frame_effects, tail,
+    ShardKind, ShardTotals, TailCache, VerifiedFrames, frame_effects, tail,
 };
 
 /// How long `close` waits for the shard tasks to finish.
@@ -151,7 +151,8 @@ impl ShardHost {
             reader,
             tails,
         };
-        let promised_epochs = recovered.promises.iter().map(|(&shard, promise)| (shard, promise.epoch)).collect();
+        let promised_epochs =
+            recovered.promises.iter().map(|(&shard, promise)| (shard, promise.epoch)).collect();
         let has_hidden_damage = recovered.has_hidden_entries;
         let host = Self {
             shared,
@@ -195,8 +196,11 @@ impl ShardHost {
         let applied = index.applied_mark(shard)?;
         let promised_epoch = self.promised_epochs.get(&shard).copied().unwrap_or_default();
         let recover_replica = |lanes: &LaneSummary| -> Result<Replica, OpenError> {
-            let recovery =
-                Recovery { applied: index.applied_mark(shard)?, next_offsets: lanes.next_offsets.clone(), promised_epoch };
+            let recovery = Recovery {
+                applied: index.applied_mark(shard)?,
+                next_offsets: lanes.next_offsets.clone(),
+                promised_epoch,
+            };
             Ok(Replica::recover(
                 shard,
                 config.local_node,
@@ -229,7 +233,8 @@ impl ShardHost {
             if frame.header.kind == FrameKind::Checkpoint {
                 // Apply the earlier frames first. This is safe because a checkpoint is written only after all of them
                 // were applied.
-                let earlier_effects: Vec<FrameEffects> = unapplied.drain(..).map(|frame| frame.effects).collect();
+                let earlier_effects: Vec<FrameEffects> =
+                    unapplied.drain(..).map(|frame| frame.effects).collect();
                 index.apply(shard, &earlier_effects)?;
                 let dropped_run = DroppedRun::from_checkpoint(&frame)
                     .map_err(|reason| OpenError::Checkpoint(shard, seq, reason))?;
@@ -397,14 +402,16 @@ impl ShardHost {
         let mut ticks = tokio::time::interval(flush_interval.min(FLUSH_POLL_INTERVAL));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let replay_points = self.shared.writer.replay_points();
-        let (mut last_applied_total, mut last_flush, mut pending_after_flush) = (Seq::ZERO.0, Instant::now(), 0);
+        let (mut last_applied_total, mut last_flush, mut pending_after_flush) =
+            (Seq::ZERO.0, Instant::now(), 0);
         loop {
             ticks.tick().await;
             // Count only files added since the last flush. The files that it left pending have unapplied frames, and
             // would otherwise trigger flushes continuously.
             let pending_files = replay_points.pending_count();
             pending_after_flush = pending_files.min(pending_after_flush);
-            if last_flush.elapsed() < flush_interval && pending_files < pending_after_flush + FILES_PER_FLUSH {
+            if last_flush.elapsed() < flush_interval && pending_files < pending_after_flush + FILES_PER_FLUSH
+            {
                 continue;
             }
             last_flush = Instant::now();
@@ -429,7 +436,8 @@ impl ShardHost {
         on_report: impl Fn(crate::CleanupReport),
     ) {
         let (reader, writer) = (self.shared.reader.clone(), self.shared.writer.clone());
-        let cleaner = Arc::new(Mutex::new(Cleaner::new(config, reader, writer, retention_lookup, disk_full_policy)));
+        let cleaner =
+            Arc::new(Mutex::new(Cleaner::new(config, reader, writer, retention_lookup, disk_full_policy)));
         let mut scan_delay = config.interval;
         loop {
             let _ = tokio::time::timeout(scan_delay, self.cleanup_trigger.notified()).await;

@@ -16,7 +16,10 @@ pub(crate) struct OldestEventCache(HashMap<Lane, (Offset, Timestamp)>);
 impl OldestEventCache {
     /// Returns the cached receive time, if the lane still begins at `start`.
     pub fn cached_receive_time(&self, lane: Lane, start: Offset) -> Option<Timestamp> {
-        self.0.get(&lane).filter(|(cached_start, _)| *cached_start == start).map(|(_, received_at)| *received_at)
+        self.0
+            .get(&lane)
+            .filter(|(cached_start, _)| *cached_start == start)
+            .map(|(_, received_at)| *received_at)
     }
 
     /// Returns when the event at `start` was received. `None` if the lane is empty, or its first frame is damaged and

@@ -154,10 +154,20 @@ mod tests {
     fn quarantines_below_applied_mark_and_doubts_above() {
         let missing = RecoveredShard { missing_seqs: vec![Seq(2)..=Seq(3)], ..recovered_shard(6..=9) };
         let plan_below_mark = OpenPlan::new(Some(&missing), Seq(5), false, false);
-        assert_eq!((damaged_ranges(&plan_below_mark), plan_below_mark.doubt_from, plan_below_mark.frames_to_replay.len()), (vec![(2, 3)], None, 4));
+        assert_eq!(
+            (
+                damaged_ranges(&plan_below_mark),
+                plan_below_mark.doubt_from,
+                plan_below_mark.frames_to_replay.len()
+            ),
+            (vec![(2, 3)], None, 4)
+        );
         let missing = RecoveredShard { missing_seqs: vec![Seq(4)..=Seq(7)], ..recovered_shard(6..=9) };
         let plan_across_mark = OpenPlan::new(Some(&missing), Seq(5), false, false);
-        assert_eq!((damaged_ranges(&plan_across_mark), plan_across_mark.doubt_from), (vec![(4, 5)], Some(Seq(6))));
+        assert_eq!(
+            (damaged_ranges(&plan_across_mark), plan_across_mark.doubt_from),
+            (vec![(4, 5)], Some(Seq(6)))
+        );
     }
 
     #[test]
@@ -209,7 +219,11 @@ mod tests {
     #[test]
     fn truncated_log_is_not_in_doubt() {
         let location = FrameLocation { file_number: 1, byte_offset: 4096, len: 100 };
-        let moved = RecoveredShard { end_seq: Seq(1), moved_frames: vec![(Seq(1), location)], ..RecoveredShard::default() };
+        let moved = RecoveredShard {
+            end_seq: Seq(1),
+            moved_frames: vec![(Seq(1), location)],
+            ..RecoveredShard::default()
+        };
         assert_eq!(OpenPlan::new(Some(&moved), Seq(1), true, false).doubt_from, None);
         let short_log = RecoveredShard { end_seq: Seq::ZERO, ..moved };
         assert_eq!(OpenPlan::new(Some(&short_log), Seq(1), true, false).doubt_from, Some(Seq(2)));
@@ -218,9 +232,13 @@ mod tests {
     #[test]
     fn past_incarnation_keeps_only_applied_frames() {
         let past_plan = OpenPlan::new(Some(&recovered_shard(6..=9)), Seq(5), false, true);
-        assert_eq!((past_plan.frames_to_replay.len(), past_plan.discard_from, past_plan.doubt_from), (0, Some(Seq(6)), None));
+        assert_eq!(
+            (past_plan.frames_to_replay.len(), past_plan.discard_from, past_plan.doubt_from),
+            (0, Some(Seq(6)), None)
+        );
         assert_eq!(OpenPlan::new(Some(&recovered_shard(4..=5)), Seq(5), false, true).discard_from, None);
-        let with_applied_mark = |applied| RecoveredShard { applied_seq: Seq(applied), ..recovered_shard(6..=9) };
+        let with_applied_mark =
+            |applied| RecoveredShard { applied_seq: Seq(applied), ..recovered_shard(6..=9) };
         let past_plan = |applied| {
             let plan = OpenPlan::new(Some(&with_applied_mark(applied)), Seq(5), false, true);
             (plan.frames_to_replay.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), plan.discard_from)

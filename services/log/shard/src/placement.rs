@@ -38,7 +38,12 @@ impl Placement for SoleReplica {
         let highest_epoch = promised.max(LeaderEpoch(end.epoch.0));
         let replica_set = ReplicaSet { version: SetVersion(1), members: vec![self.node] };
         let boot = LeaderEpoch(u32::try_from(self.boot.0).unwrap_or(0));
-        Some(Election { epoch: highest_epoch.next().max(boot), leader: self.node, boot: self.boot, replica_set })
+        Some(Election {
+            epoch: highest_epoch.next().max(boot),
+            leader: self.node,
+            boot: self.boot,
+            replica_set,
+        })
     }
 }
 

@@ -123,7 +123,11 @@ impl ProducerCache {
         }
         let last_sequence = producer.sequence.plus(events.saturating_sub(1)).get();
         let find_batch = |state: &ProducerState| {
-            state.batches.iter().find(|b| b.first_sequence == first_sequence && b.last_sequence == last_sequence).copied()
+            state
+                .batches
+                .iter()
+                .find(|b| b.first_sequence == first_sequence && b.last_sequence == last_sequence)
+                .copied()
         };
         if let Some(original) = entry.state.as_ref().and_then(find_batch) {
             return SequenceCheck::Duplicate(original);
@@ -134,7 +138,11 @@ impl ProducerCache {
             return SequenceCheck::DuplicateFromPastIncarnation(*origin, original);
         }
         let expected_sequence = state.batches.last().map_or(0, |b| next_sequence(b.last_sequence));
-        if first_sequence == expected_sequence { SequenceCheck::New } else { SequenceCheck::OutOfSequence(expected_sequence) }
+        if first_sequence == expected_sequence {
+            SequenceCheck::New
+        } else {
+            SequenceCheck::OutOfSequence(expected_sequence)
+        }
     }
 
     /// Records an appended batch of a loaded producer.
@@ -291,7 +299,8 @@ mod tests {
         let mut producers = ProducerCache::new(8);
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
         producers.load_past_incarnation(LANE.0, LANE.1, ProducerId(7), (origin, past));
-        let SequenceCheck::DuplicateFromPastIncarnation(past_origin, original) = check_sequence(&mut producers, 0, 20, 10)
+        let SequenceCheck::DuplicateFromPastIncarnation(past_origin, original) =
+            check_sequence(&mut producers, 0, 20, 10)
         else {
             panic!("a twin")
         };
@@ -301,7 +310,10 @@ mod tests {
         producers.record_append(LANE, producer(0, 30), 1, (Offset(0), Seq(2), Hlc(9)));
         assert!(matches!(check_sequence(&mut producers, 0, 30, 1), SequenceCheck::Duplicate(_)));
         assert!(
-            matches!(check_sequence(&mut producers, 0, 10, 10), SequenceCheck::DuplicateFromPastIncarnation(..)),
+            matches!(
+                check_sequence(&mut producers, 0, 10, 10),
+                SequenceCheck::DuplicateFromPastIncarnation(..)
+            ),
             "still"
         );
         assert_eq!(check_sequence(&mut producers, 0, 31, 1), SequenceCheck::New);

@@ -65,7 +65,10 @@ impl Quarantine {
 
     /// Returns the number of damaged frames of a shard, and the number repaired since startup.
     pub fn damaged_and_repaired_counts(&self, shard: ShardId) -> (u64, u64) {
-        self.shards.lock().get(&shard).map_or((0, 0), |state| (state.damaged_seqs.count(), state.repaired_count))
+        self.shards
+            .lock()
+            .get(&shard)
+            .map_or((0, 0), |state| (state.damaged_seqs.count(), state.repaired_count))
     }
 
     /// Waits until a frame is newly quarantined.

@@ -83,8 +83,13 @@ impl ReadWindow {
 /// it whole.
 fn dense_window(locations: &[(ShardId, Seq, FrameLocation)], span_bytes: u64) -> Option<ReadWindow> {
     let (_, _, first_location) = locations.first()?;
-    let window = ReadWindow { file: first_location.file_number, index_in_file: first_location.byte_offset / span_bytes, span_bytes };
-    let locations_in_window = locations.iter().map(|(_, _, location)| *location).take_while(|location| window.contains(*location));
+    let window = ReadWindow {
+        file: first_location.file_number,
+        index_in_file: first_location.byte_offset / span_bytes,
+        span_bytes,
+    };
+    let locations_in_window =
+        locations.iter().map(|(_, _, location)| *location).take_while(|location| window.contains(*location));
     let (bytes, end) = locations_in_window.fold((0, 0), |(bytes, _), location| {
         let len = u64::from(location.len);
         (bytes + len, location.byte_offset + len)
@@ -171,7 +176,10 @@ impl Reader {
             let rows = self.index.locations(shard, next_seq, count)?;
             if let Some((last_seq, _)) = rows.last() {
                 // A checkpoint covers a range of seqs, so continue after its last one.
-                let run_end_seq = self.index.dropped_range(shard, *last_seq)?.map_or(*last_seq, |(_, run_end_seq, _)| run_end_seq);
+                let run_end_seq = self
+                    .index
+                    .dropped_range(shard, *last_seq)?
+                    .map_or(*last_seq, |(_, run_end_seq, _)| run_end_seq);
                 next_seq = run_end_seq.next();
             }
             Ok(rows.into_iter().map(|(seq, location)| (shard, seq, location)).collect())
@@ -363,8 +371,8 @@ impl Reader {
             }
             for (shard, seq, location) in locations {
                 let is_outside_window = |choose_window: &ReadWindow| !choose_window.contains(location);
-                let is_full =
-                    bytes + location.len as usize > max_bytes || active_window.as_ref().is_some_and(is_outside_window);
+                let is_full = bytes + location.len as usize > max_bytes
+                    || active_window.as_ref().is_some_and(is_outside_window);
                 if bytes > 0 && is_full {
                     return Ok(frames);
                 }

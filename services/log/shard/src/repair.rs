@@ -108,7 +108,8 @@ impl RepairVerifier {
         // Buffer frames only up to `MAX_REPAIR_BYTES`. Later ones are just verified, and are fetched again once the
         // buffered ones are stored.
         if self.buffered_frames.is_empty() || self.buffered_bytes + frame.encoded_len() <= MAX_REPAIR_BYTES {
-            let is_gapless = self.buffered_frames.last().is_none_or(|last| last.header.seq.next() == received);
+            let is_gapless =
+                self.buffered_frames.last().is_none_or(|last| last.header.seq.next() == received);
             if is_gapless {
                 self.buffered_bytes += frame.encoded_len();
                 self.buffered_frames.push(frame);
@@ -240,8 +241,11 @@ impl Reader {
             return Ok(());
         };
         let now = run.end().hlc.time();
-        let update =
-            CompactionResult { file_number: old_location.file_number, dropped_runs: vec![(run, location)], ..CompactionResult::default() };
+        let update = CompactionResult {
+            file_number: old_location.file_number,
+            dropped_runs: vec![(run, location)],
+            ..CompactionResult::default()
+        };
         self.index().apply_compaction(shard, &update, now)
     }
 
@@ -335,7 +339,11 @@ mod tests {
         let mut diverged_log = log[..3].to_vec();
         for seq in 4..=6 {
             let fields = FrameHeader { events: 9, ..log[seq - 1].header };
-            diverged_log.push(Frame::build(fields, diverged_log[seq - 2].header.chain_hash, log[seq - 1].payload.clone()));
+            diverged_log.push(Frame::build(
+                fields,
+                diverged_log[seq - 2].header.chain_hash,
+                log[seq - 1].payload.clone(),
+            ));
         }
         for last in [4, 6] {
             let mut verifier = RepairVerifier::new(damaged_range_in(&log, 3, last));

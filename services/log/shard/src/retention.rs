@@ -59,8 +59,12 @@ impl LaneRetention {
             let age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
             let expired_end =
                 start_by_age(reader, lane, state, start, Timestamp(now.0.saturating_sub(age_ms)))?;
-            start =
-                reader.retention_holds().hold_for_readers(reader.index(), lane_key, start..expired_end, (now, max_age))?;
+            start = reader.retention_holds().hold_for_readers(
+                reader.index(),
+                lane_key,
+                start..expired_end,
+                (now, max_age),
+            )?;
         }
         Ok(reader.retention_holds().hold_for_mirrors(reader.index(), lane_key, trim_point..start)?)
     }

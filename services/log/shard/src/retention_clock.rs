@@ -25,7 +25,12 @@ pub(crate) struct RetentionClock {
 
 impl RetentionClock {
     /// Returns the time for retention, given that the system clock reads `system_time` at `instant`.
-    pub fn now(&mut self, index: &Index, system_time: Timestamp, instant: Instant) -> Result<Timestamp, IndexError> {
+    pub fn now(
+        &mut self,
+        index: &Index,
+        system_time: Timestamp,
+        instant: Instant,
+    ) -> Result<Timestamp, IndexError> {
         let (known, elapsed) = match self.last_reading {
             Some((last_time, last_instant)) => {
                 let elapsed = instant.saturating_duration_since(last_instant);
@@ -46,7 +51,8 @@ impl RetentionClock {
                     "the clock jumped forward: for one day, retention uses elapsed time instead of the clock"
                 );
             }
-            let distrusted_for = previous_distrust.map_or(Duration::ZERO, |previous_duration| previous_duration + elapsed);
+            let distrusted_for =
+                previous_distrust.map_or(Duration::ZERO, |previous_duration| previous_duration + elapsed);
             if distrusted_for < MAX_CLOCK_JUMP {
                 (now, self.distrusted_for) = (known, Some(distrusted_for));
             }
@@ -56,7 +62,11 @@ impl RetentionClock {
         if self.distrusted_for != previous_distrust {
             let distrusted_for =
                 self.distrusted_for.map(|distrusted_for| millis(distrusted_for).to_be_bytes().to_vec());
-            index.put_cursor(CursorKind::Clock, DISTRUST_DURATION_KEY, &distrusted_for.unwrap_or_default())?;
+            index.put_cursor(
+                CursorKind::Clock,
+                DISTRUST_DURATION_KEY,
+                &distrusted_for.unwrap_or_default(),
+            )?;
         }
         Ok(now)
     }
@@ -106,7 +116,9 @@ mod tests {
                 retention_clock = RetentionClock::default();
             }
             let true_time = add_duration(START, HOUR * hour);
-            let now = retention_clock.now(&index, add_duration(true_time, clock_error), start + HOUR * hour).unwrap();
+            let now = retention_clock
+                .now(&index, add_duration(true_time, clock_error), start + HOUR * hour)
+                .unwrap();
             if now > true_time {
                 return hour;
             }

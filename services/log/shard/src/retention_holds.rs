@@ -118,15 +118,25 @@ impl RetentionHolds {
             return Ok(end_offset);
         }
         // Update the previous pass's byte count where possible, instead of summing the whole range again.
-        let previous_range = previous_range.filter(|previous_range| previous_range.start_offset <= first_unmirrored && first_unmirrored <= previous_range.end_offset && previous_range.end_offset <= end_offset);
+        let previous_range = previous_range.filter(|previous_range| {
+            previous_range.start_offset <= first_unmirrored
+                && first_unmirrored <= previous_range.end_offset
+                && previous_range.end_offset <= end_offset
+        });
         let bytes = match previous_range {
             Some(previous_range) => {
                 let mirrored = bytes_within(index, lane, previous_range.start_offset..first_unmirrored)?;
-                previous_range.bytes.saturating_sub(mirrored) + bytes_within(index, lane, previous_range.end_offset..end_offset)?
+                previous_range.bytes.saturating_sub(mirrored)
+                    + bytes_within(index, lane, previous_range.end_offset..end_offset)?
             }
             None => bytes_within(index, lane, first_unmirrored..end_offset)?,
         };
-        let held_range = trim_to_limit(index, lane, HeldRange { start_offset: first_unmirrored, end_offset, bytes, pass_number: current_pass }, max_bytes)?;
+        let held_range = trim_to_limit(
+            index,
+            lane,
+            HeldRange { start_offset: first_unmirrored, end_offset, bytes, pass_number: current_pass },
+            max_bytes,
+        )?;
         self.state.lock().lanes.insert(lane, held_range);
         Ok(held_range.start_offset)
     }
@@ -193,7 +203,12 @@ fn fair_share(sizes: &mut [u64], max_bytes: u64) -> u64 {
 
 /// Returns the first offset in `range` whose frame comes after `seq`, or the end of the range. Uses binary search,
 /// because a lane's frames are in seq order.
-fn first_offset_after_seq(index: &Index, lane: Lane, range: Range<Offset>, seq: Seq) -> Result<Offset, IndexError> {
+fn first_offset_after_seq(
+    index: &Index,
+    lane: Lane,
+    range: Range<Offset>,
+    seq: Seq,
+) -> Result<Offset, IndexError> {
     let (from, to) = (range.start, range.end);
     let last_frame = if from < to { index.read_lane(lane, Offset(to.0 - 1), 1)?.pop() } else { None };
     if last_frame.is_some_and(|last_frame| last_frame.seq <= seq) {
@@ -278,12 +293,16 @@ mod tests {
         for seq in 1..=30 {
             let mut header = tick_frame(seq).header;
             if seq % 3 != 0 {
-                (header.kind, header.events, header.base_offset) = (FrameKind::Events, 2, Offset(next_offset));
+                (header.kind, header.events, header.base_offset) =
+                    (FrameKind::Events, 2, Offset(next_offset));
                 next_offset += 2;
             }
             let frame = Frame::build(header, chain, Bytes::from_static(b"no batch"));
             chain = frame.header.chain_hash;
-            effects.push(frame_effects(&frame, FrameLocation { file_number: 0, byte_offset: 4096 * seq, len: 100 }));
+            effects.push(frame_effects(
+                &frame,
+                FrameLocation { file_number: 0, byte_offset: 4096 * seq, len: 100 },
+            ));
         }
         index.apply(SHARD, &effects).unwrap();
         let header = tick_frame(1).header;
@@ -299,7 +318,8 @@ mod tests {
                 let first_unread =
                     frames.iter().find(|frame| frame.next_offset().0 > from && frame.seq.0 > seq);
                 let expected = first_unread.map_or(to, |frame| frame.base_offset.0.clamp(from, to));
-                let actual = first_offset_after_seq(&index, lane, Offset(from)..Offset(to), Seq(seq)).unwrap();
+                let actual =
+                    first_offset_after_seq(&index, lane, Offset(from)..Offset(to), Seq(seq)).unwrap();
                 assert_eq!(actual.0, expected, "after {seq} within {from}..{to}");
             }
         }

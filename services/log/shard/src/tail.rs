@@ -109,7 +109,8 @@ impl Tail {
     fn evict_through(&self, through: Seq) {
         let mut state = self.state.write();
         let state = &mut *state;
-        while let Some(evicted_frame) = state.applied_frames.pop_front_if(|frame| frame.header.seq <= through) {
+        while let Some(evicted_frame) = state.applied_frames.pop_front_if(|frame| frame.header.seq <= through)
+        {
             let lane = evicted_frame.header.lane();
             if let Some(frames) = state.lanes.get_mut(&lane) {
                 while frames.pop_front_if(|(_, seq)| *seq <= evicted_frame.header.seq).is_some() {}
@@ -209,7 +210,8 @@ impl Tail {
         let state = self.state.read();
         let first_seq = state.applied_frames.front()?.header.seq;
         let lane = state.lanes.get(&lane)?;
-        let frame_at = |seq: Seq| state.applied_frames.get(usize::try_from(seq.0.checked_sub(first_seq.0)?).ok()?);
+        let frame_at =
+            |seq: Seq| state.applied_frames.get(usize::try_from(seq.0.checked_sub(first_seq.0)?).ok()?);
         let end = frame_at(lane.back()?.1)?.header.next_offset();
         if from >= end {
             return Some((Vec::new(), end));
@@ -255,7 +257,11 @@ impl TailState {
     /// Adds an applied frame. If it does not follow the last cached frame, as after a replay from disk, the cache is
     /// cleared first to stay contiguous.
     fn push(&mut self, frame: Frame) {
-        if self.applied_frames.back().is_some_and(|last_frame| last_frame.header.seq.next() != frame.header.seq) {
+        if self
+            .applied_frames
+            .back()
+            .is_some_and(|last_frame| last_frame.header.seq.next() != frame.header.seq)
+        {
             self.applied_frames.clear();
             self.lanes.clear();
         }
@@ -310,7 +316,11 @@ mod tests {
         assert!(tail.get(Seq(2)).is_none() && tail.frames_from(Seq(2), 1 << 20).is_none());
         assert_eq!(tail.get(Seq(3)).unwrap().header.seq, Seq(3));
         assert_eq!(tail.frames_from(Seq(4), 1 << 20).unwrap().len(), 2);
-        assert_eq!(tail.frames_from(Seq(3), tick_frame(3).encoded_len()).unwrap().len(), 1, "within the bytes");
+        assert_eq!(
+            tail.frames_from(Seq(3), tick_frame(3).encoded_len()).unwrap().len(),
+            1,
+            "within the bytes"
+        );
         assert_eq!(tail.frames_from(Seq(3), 1).unwrap().len(), 1, "but at least one");
         assert!(tail.frames_from(Seq(6), 1 << 20).is_none());
         push(&tail, tick_frame(9));
@@ -329,11 +339,19 @@ mod tests {
         push(&busy_tail, tick_frame(3));
         assert!(idle_tail.get(Seq(7)).is_none(), "the one that has all the load has all the room");
         push(&idle_tail, tick_frame(8));
-        assert!(busy_tail.get(Seq(1)).is_none() && busy_tail.get(Seq(2)).is_some() && idle_tail.get(Seq(8)).is_some());
+        assert!(
+            busy_tail.get(Seq(1)).is_none()
+                && busy_tail.get(Seq(2)).is_some()
+                && idle_tail.get(Seq(8)).is_some()
+        );
         drop(busy_tail);
         push(&idle_tail, tick_frame(9));
         push(&idle_tail, tick_frame(10));
-        assert_eq!(idle_tail.frames_from(Seq(8), 1 << 20).unwrap().len(), 3, "a shard that is gone holds nothing");
+        assert_eq!(
+            idle_tail.frames_from(Seq(8), 1 << 20).unwrap().len(),
+            3,
+            "a shard that is gone holds nothing"
+        );
     }
 
     #[test]
@@ -351,7 +369,10 @@ mod tests {
     #[test]
     fn unapplied_frames_are_only_for_followers_and_can_be_truncated() {
         let tail = TailCache::new(1 << 20).new_tail();
-        tail.append(UnappliedFrame::OnDisk(Seq(1), FrameLocation { file_number: 0, byte_offset: 4096, len: 10 }));
+        tail.append(UnappliedFrame::OnDisk(
+            Seq(1),
+            FrameLocation { file_number: 0, byte_offset: 4096, len: 10 },
+        ));
         for seq in 2..=5 {
             tail.append(UnappliedFrame::InMemory(tick_frame(seq)));
         }

@@ -22,7 +22,7 @@ use crate::pending_requests::{PendingRequests, Responder};
 use crate::traced::TracedFrame;
 use crate::{
     Ack, Effect, Election, FenceResponse, Input, Message, Peers, Placement, Progress, Reader, Rejection,
-    Replica, ReplicationError, RequestId, ShardKind, StoreRows, Tail, ShardTotals, frame_effects, tail,
+    Replica, ReplicationError, RequestId, ShardKind, ShardTotals, StoreRows, Tail, frame_effects, tail,
 };
 
 /// Maximum number of requests handled before their frames are submitted to the volume together.
@@ -283,8 +283,10 @@ impl TaskState {
             }
         }
         self.applied_hlc = dropped_run.end().hlc;
-        (self.submitted_applied_mark, self.synced_applied_mark) =
-            (self.submitted_applied_mark.max(dropped_run.last_seq()), self.synced_applied_mark.max(dropped_run.last_seq()));
+        (self.submitted_applied_mark, self.synced_applied_mark) = (
+            self.submitted_applied_mark.max(dropped_run.last_seq()),
+            self.synced_applied_mark.max(dropped_run.last_seq()),
+        );
         self.task.tail.clear_applied();
         self.step(Input::Skipped(dropped_run));
         true
@@ -415,9 +417,12 @@ impl TaskState {
         }
         let lane = Lane { stream, partition, origin: self.task.shard.origin };
         let index = &self.task.index;
-        let producer_states = index.producer(lane, id).and_then(|state| Ok((state, find_past_producer(index, lane, id)?)));
+        let producer_states =
+            index.producer(lane, id).and_then(|state| Ok((state, find_past_producer(index, lane, id)?)));
         match producer_states {
-            Ok((state, past_state)) => self.task.replica.load_producer(stream, partition, id, state, past_state),
+            Ok((state, past_state)) => {
+                self.task.replica.load_producer(stream, partition, id, state, past_state)
+            }
             Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
         }
     }
@@ -433,16 +438,23 @@ impl TaskState {
                     Err(error) => self.fail_fatally(format!("cannot write to the index: {error}")),
                 }
             }
-            SyncReport::Truncation(LogPoint { seq, chain_hash, .. }) => self.step(Input::Flushed { seq, chain: chain_hash }),
+            SyncReport::Truncation(LogPoint { seq, chain_hash, .. }) => {
+                self.step(Input::Flushed { seq, chain: chain_hash })
+            }
             SyncReport::Frames(locations, applied_mark) => {
                 self.synced_applied_mark = applied_mark;
-                let Some(first_unapplied_seq) = self.task.unapplied.front().map(|frame| frame.effects.header.seq) else {
+                let Some(first_unapplied_seq) =
+                    self.task.unapplied.front().map(|frame| frame.effects.header.seq)
+                else {
                     return;
                 };
                 let mut last_flushed_point = None;
                 for (point, location) in locations {
-                    let position =
-                        point.seq.0.checked_sub(first_unapplied_seq.0).and_then(|position| usize::try_from(position).ok());
+                    let position = point
+                        .seq
+                        .0
+                        .checked_sub(first_unapplied_seq.0)
+                        .and_then(|position| usize::try_from(position).ok());
                     // A frame that was truncated during the write is gone, or has been replaced by another.
                     if let Some(frame) = position.and_then(|position| self.task.unapplied.get_mut(position))
                         && frame.effects.header.chain_hash == point.chain_hash
@@ -636,7 +648,9 @@ impl TaskState {
     /// Applies the next `count` frames in one batch, and returns `count`.
     fn apply_batch(&mut self, count: usize) -> usize {
         let frames: Vec<PendingFrame> = self.task.unapplied.drain(..count).collect();
-        let Some(through) = frames.last().map(|last_frame| last_frame.effects.header.seq) else { return count };
+        let Some(through) = frames.last().map(|last_frame| last_frame.effects.header.seq) else {
+            return count;
+        };
         if frames.iter().any(|frame| !frame.is_flushed) {
             self.fail_fatally(format!("frames up to {through} would be applied before they are flushed"));
             return count;
@@ -710,8 +724,11 @@ impl TaskState {
         let notify_on_append = flushed || self.is_feeding;
         let notify_pending = &mut self.notify_pending;
         self.progress.send_if_modified(|old_progress| {
-            let only_appended =
-                Progress { appended: new_progress.appended, chain_hash: new_progress.chain_hash, ..old_progress.clone() } == new_progress;
+            let only_appended = Progress {
+                appended: new_progress.appended,
+                chain_hash: new_progress.chain_hash,
+                ..old_progress.clone()
+            } == new_progress;
             let changed = *old_progress != new_progress;
             *old_progress = new_progress;
             *notify_pending |= changed;

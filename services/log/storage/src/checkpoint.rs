@@ -149,7 +149,11 @@ impl DroppedRun {
     pub(crate) fn frame_len(&self) -> usize {
         let batch_count: usize = self.producers.values().map(|state| state.batches.len()).sum();
         let lane_bytes = self.lanes.len() * ENCODED_LANE_BYTES;
-        FRAME_HEADER_BYTES + 9 + lane_bytes + self.producers.len() * PRODUCER_HEADER_BYTES + batch_count * ENCODED_BATCH_BYTES
+        FRAME_HEADER_BYTES
+            + 9
+            + lane_bytes
+            + self.producers.len() * PRODUCER_HEADER_BYTES
+            + batch_count * ENCODED_BATCH_BYTES
     }
 
     /// Extends the run with the next frame.
@@ -161,7 +165,9 @@ impl DroppedRun {
 
     /// Appends `next_run` if it is adjacent and both runs fit in one checkpoint. Returns whether it was appended.
     pub fn try_append(&mut self, next_run: &Self) -> bool {
-        if next_run.first_seq != self.last_seq().next() || self.lanes.len() + next_run.lanes.len() > CHECKPOINT_LANES_MAX {
+        if next_run.first_seq != self.last_seq().next()
+            || self.lanes.len() + next_run.lanes.len() > CHECKPOINT_LANES_MAX
+        {
             return false;
         }
         for (lane, added) in &next_run.lanes {
@@ -250,7 +256,8 @@ impl DroppedRun {
     /// Returns the seq that a producer's last batch must reach for the producer to be included. `None` if all producers
     /// fit.
     fn min_included_seq(&self) -> Option<Seq> {
-        let excess_producers = self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
+        let excess_producers =
+            self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
         let mut last_seqs: Vec<Option<Seq>> = self.producers.values().map(ProducerState::last_seq).collect();
         *last_seqs.select_nth_unstable(excess_producers).1
     }
@@ -274,7 +281,12 @@ impl DroppedRun {
             ..frame_summary
         });
         let (events, bytes) = (lane.events + frame_summary.events, lane.bytes + frame_summary.bytes);
-        *lane = DroppedLane { events, bytes, last_timestamp: lane.last_timestamp.max(timestamp), ..frame_summary };
+        *lane = DroppedLane {
+            events,
+            bytes,
+            last_timestamp: lane.last_timestamp.max(timestamp),
+            ..frame_summary
+        };
     }
 }
 

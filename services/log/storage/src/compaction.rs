@@ -141,8 +141,10 @@ impl Compaction {
             compaction.merge_adjacent_checkpoints(shard, file_header.number, index, volume)?;
             shards.push_back((shard, compaction));
         }
-        let last_round_number =
-            scanned_file.rounds.last().map_or(file_header.first_round.saturating_sub(1), |last| last.header.number);
+        let last_round_number = scanned_file
+            .rounds
+            .last()
+            .map_or(file_header.first_round.saturating_sub(1), |last| last.header.number);
         Ok(Some(Self { file_number: file_header.number, last_round_number, shards }))
     }
 
@@ -175,7 +177,8 @@ impl Compaction {
         while let Some((shard, compaction)) = self.shards.front_mut() {
             let shard = *shard;
             let (entries, live_frames, dropped_runs) = Default::default();
-            let mut step = CompactionStep { shard, entries, file_number: self.file_number, live_frames, dropped_runs };
+            let mut step =
+                CompactionStep { shard, entries, file_number: self.file_number, live_frames, dropped_runs };
             let (mut bytes, mut reader) = (0, volume.span_reader());
             while bytes < max_bytes && step.entries.len() < MAX_FRAMES_PER_STEP {
                 if let Some((header, location)) = compaction.live_frames.pop_front() {
@@ -216,7 +219,9 @@ impl ShardCompaction {
             for (id, state) in &producers {
                 for batch in &state.batches {
                     let position = self.dropped_runs.partition_point(|run| run.last_seq() < batch.seq);
-                    if let Some(run) = self.dropped_runs.get_mut(position).filter(|run| run.first_seq() <= batch.seq) {
+                    if let Some(run) =
+                        self.dropped_runs.get_mut(position).filter(|run| run.first_seq() <= batch.seq)
+                    {
                         run.record_batch((lane.stream, lane.partition, *id), state.epoch, *batch);
                     }
                 }
@@ -236,25 +241,26 @@ impl ShardCompaction {
         index: &Index,
         volume: &VolumeReader,
     ) -> Result<(), CompactionError> {
-        let load_neighbour = |seq: Seq, merged_with: &DroppedRun| -> Result<Option<DroppedRun>, CompactionError> {
-            let Some((first, last, location)) = index.dropped_range(shard, seq)? else { return Ok(None) };
-            // Skip a checkpoint that is not yet durable in the index. After a crash, recovery would replay it and
-            // duplicate the merged range.
-            if index.durable_mark(shard).is_none_or(|mark| mark.seq < last) {
-                return Ok(None);
-            }
-            let worth_merging = location.len as usize
-                <= SMALL_CHECKPOINT_BYTES.max(MAX_MERGE_RATIO * merged_with.frame_len());
-            // Checkpoints in this file are already among the dropped ranges.
-            if location.file_number == file || !worth_merging {
-                return Ok(None);
-            }
-            // Leave a damaged checkpoint as it is.
-            let Ok(frame) = volume.read_expecting(location, shard, first) else { return Ok(None) };
-            DroppedRun::from_checkpoint(&frame)
-                .map(Some)
-                .map_err(|reason| CompactionError::Checkpoint(shard, first, reason))
-        };
+        let load_neighbour =
+            |seq: Seq, merged_with: &DroppedRun| -> Result<Option<DroppedRun>, CompactionError> {
+                let Some((first, last, location)) = index.dropped_range(shard, seq)? else { return Ok(None) };
+                // Skip a checkpoint that is not yet durable in the index. After a crash, recovery would replay it and
+                // duplicate the merged range.
+                if index.durable_mark(shard).is_none_or(|mark| mark.seq < last) {
+                    return Ok(None);
+                }
+                let worth_merging = location.len as usize
+                    <= SMALL_CHECKPOINT_BYTES.max(MAX_MERGE_RATIO * merged_with.frame_len());
+                // Checkpoints in this file are already among the dropped ranges.
+                if location.file_number == file || !worth_merging {
+                    return Ok(None);
+                }
+                // Leave a damaged checkpoint as it is.
+                let Ok(frame) = volume.read_expecting(location, shard, first) else { return Ok(None) };
+                DroppedRun::from_checkpoint(&frame)
+                    .map(Some)
+                    .map_err(|reason| CompactionError::Checkpoint(shard, first, reason))
+            };
         for run in std::mem::take(&mut self.dropped_runs) {
             // First try to join the previous dropped range, which may have become adjacent by absorbing another file's
             // checkpoint.

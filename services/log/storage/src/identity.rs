@@ -310,10 +310,14 @@ fn first_valid_block<'a>(
 }
 
 /// Returns the block if its CRC matches, or `None` if it is corrupt.
-fn verify_block<'a>(block: &'a [u8], magic: &[u8; 8]) -> Result<Option<&'a [u8; BLOCK_BYTES]>, IdentityError> {
+fn verify_block<'a>(
+    block: &'a [u8],
+    magic: &[u8; 8],
+) -> Result<Option<&'a [u8; BLOCK_BYTES]>, IdentityError> {
     let Some(block) = block.first_chunk::<BLOCK_BYTES>() else { return Ok(None) };
     if block[..8] != *magic
-        || crc32c::crc32c(&block[..BLOCK_CRC_POSITION]) != u32::from_le_bytes(bytes_at(block, BLOCK_CRC_POSITION))
+        || crc32c::crc32c(&block[..BLOCK_CRC_POSITION])
+            != u32::from_le_bytes(bytes_at(block, BLOCK_CRC_POSITION))
     {
         return Ok(None);
     }
@@ -465,7 +469,10 @@ mod tests {
                 }
                 disk.lose_power(PowerLoss::KeepRandom);
                 let next_boot = DiskIdentity::increment_boot(&disk).unwrap();
-                assert!(next_boot > last_boot, "seed {seed}, crash {ops_until_crash}: {next_boot} after {last_boot}");
+                assert!(
+                    next_boot > last_boot,
+                    "seed {seed}, crash {ops_until_crash}: {next_boot} after {last_boot}"
+                );
             }
         }
     }

@@ -189,17 +189,40 @@ impl Record {
         let Some(record_bytes) = bytes.first_chunk::<RECORD_BYTES>() else {
             return Err(RecordError::Short(bytes.len()));
         };
-        if crc32c::crc32c(&record_bytes[..28]) != u32::from_le_bytes([record_bytes[28], record_bytes[29], record_bytes[30], record_bytes[31]]) {
+        if crc32c::crc32c(&record_bytes[..28])
+            != u32::from_le_bytes([record_bytes[28], record_bytes[29], record_bytes[30], record_bytes[31]])
+        {
             return Err(RecordError::Crc);
         }
         let shard = ShardId {
-            origin: Origin::from_u32(u32::from_le_bytes([record_bytes[4], record_bytes[5], record_bytes[6], record_bytes[7]])),
+            origin: Origin::from_u32(u32::from_le_bytes([
+                record_bytes[4],
+                record_bytes[5],
+                record_bytes[6],
+                record_bytes[7],
+            ])),
             no: ShardNo(u16::from_le_bytes([record_bytes[2], record_bytes[3]])),
         };
-        let first_field =
-            u64::from_le_bytes([record_bytes[8], record_bytes[9], record_bytes[10], record_bytes[11], record_bytes[12], record_bytes[13], record_bytes[14], record_bytes[15]]);
-        let second_field =
-            u64::from_le_bytes([record_bytes[16], record_bytes[17], record_bytes[18], record_bytes[19], record_bytes[20], record_bytes[21], record_bytes[22], record_bytes[23]]);
+        let first_field = u64::from_le_bytes([
+            record_bytes[8],
+            record_bytes[9],
+            record_bytes[10],
+            record_bytes[11],
+            record_bytes[12],
+            record_bytes[13],
+            record_bytes[14],
+            record_bytes[15],
+        ]);
+        let second_field = u64::from_le_bytes([
+            record_bytes[16],
+            record_bytes[17],
+            record_bytes[18],
+            record_bytes[19],
+            record_bytes[20],
+            record_bytes[21],
+            record_bytes[22],
+            record_bytes[23],
+        ]);
         let unknown_error = RecordError::Unknown { kind: record_bytes[0], version: record_bytes[1] };
         if record_bytes[1] != RECORD_VERSION || record_bytes[24..28] != [0; 4] {
             return Err(unknown_error);
@@ -211,7 +234,9 @@ impl Record {
             }
             TRUNCATION_RECORD_KIND => Ok(Self::Truncation { shard, from: Seq(first_field) }),
             MOVED_RECORD_KIND => Ok(Self::Moved { shard, seq: Seq(first_field) }),
-            DOUBT_RECORD_KIND => Ok(Self::Doubt { shard, from: (first_field > 0).then_some(Seq(first_field)) }),
+            DOUBT_RECORD_KIND => {
+                Ok(Self::Doubt { shard, from: (first_field > 0).then_some(Seq(first_field)) })
+            }
             APPLIED_RECORD_KIND => Ok(Self::Applied { shard, through: Seq(first_field) }),
             _ => Err(unknown_error),
         }

@@ -103,17 +103,30 @@ impl RoundHeader {
     ///
     /// # Errors
     /// Fails if no such round starts here, or if it is from a newer version.
-    pub fn decode(bytes: &[u8], secret: &Secret, generation: u64, byte_offset: u64) -> Result<Self, RoundError> {
+    pub fn decode(
+        bytes: &[u8],
+        secret: &Secret,
+        generation: u64,
+        byte_offset: u64,
+    ) -> Result<Self, RoundError> {
         // Data from a recycled file's earlier generation counts as free space, whichever version wrote it.
         let same_generation = bytes.get(8..16).is_some_and(|bytes| *bytes == generation.to_le_bytes());
-        if same_generation { Self::decode_any_generation(bytes, secret, byte_offset) } else { Err(RoundError::NotARound) }
+        if same_generation {
+            Self::decode_any_generation(bytes, secret, byte_offset)
+        } else {
+            Err(RoundError::NotARound)
+        }
     }
 
     /// Like [`RoundHeader::decode`], but accepts any generation.
     ///
     /// # Errors
     /// Fails if no round starts here, or if it is from a newer version.
-    pub fn decode_any_generation(bytes: &[u8], secret: &Secret, byte_offset: u64) -> Result<Self, RoundError> {
+    pub fn decode_any_generation(
+        bytes: &[u8],
+        secret: &Secret,
+        byte_offset: u64,
+    ) -> Result<Self, RoundError> {
         let Some(header_bytes) = bytes.first_chunk::<ROUND_HEADER_BYTES>() else {
             return Err(RoundError::NotARound);
         };
@@ -128,7 +141,8 @@ impl RoundHeader {
             entry_count: u32_at(header_bytes, 36),
             body_crc: u32_at(header_bytes, 40),
         };
-        if CrcSeed::new(secret, header.generation).crc(&header_bytes[..HEADER_CRC_POSITION]) != u32_at(header_bytes, HEADER_CRC_POSITION)
+        if CrcSeed::new(secret, header.generation).crc(&header_bytes[..HEADER_CRC_POSITION])
+            != u32_at(header_bytes, HEADER_CRC_POSITION)
             || header.byte_offset != byte_offset
         {
             return Err(RoundError::NotARound);

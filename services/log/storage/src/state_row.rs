@@ -72,7 +72,9 @@ impl StateRow {
             return None;
         }
         let count = remaining_bytes.try_get_u16_le().ok()?;
-        let take_bytes = |len: usize, remaining_bytes: &mut Bytes| (len <= remaining_bytes.len()).then(|| remaining_bytes.split_to(len));
+        let take_bytes = |len: usize, remaining_bytes: &mut Bytes| {
+            (len <= remaining_bytes.len()).then(|| remaining_bytes.split_to(len))
+        };
         let mut rows = Vec::with_capacity(usize::from(count).min(remaining_bytes.len() / 6));
         for _ in 0..count {
             let len = usize::from(remaining_bytes.try_get_u16_le().ok()?);

@@ -76,7 +76,9 @@ pub fn known_targets() -> String {
 pub fn check_level(level: &str) -> Result<(), String> {
     let is_known = |word: &str| {
         let is_level = LOG_LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
-        is_level || word.parse::<u8>().is_ok_and(|level| level <= 5) || SINGLE_WORD_LOG_TARGETS.contains(&word)
+        is_level
+            || word.parse::<u8>().is_ok_and(|level| level <= 5)
+            || SINGLE_WORD_LOG_TARGETS.contains(&word)
     };
     let is_word = |directive: &str| !directive.is_empty() && !directive.contains(['=', '[', ':', '_']);
     let mut directives = level.split(',').map(str::trim);
@@ -152,7 +154,8 @@ mod tests {
             std::fs::read_to_string(root.join(dir).join("Cargo.toml")).unwrap().parse().unwrap()
         };
         let workspace = manifest(".");
-        let (mut unvisited_crates, mut visited_crates) = (vec!["meridian-node".to_owned()], std::collections::BTreeSet::new());
+        let (mut unvisited_crates, mut visited_crates) =
+            (vec!["meridian-node".to_owned()], std::collections::BTreeSet::new());
         while let Some(name) = unvisited_crates.pop() {
             assert!(CRATE_LOG_TARGETS.contains(&name.replace('-', "_").as_str()), "add {name} to CRATES");
             let package = manifest(workspace["workspace"]["dependencies"][&name]["path"].as_str().unwrap());
@@ -180,7 +183,9 @@ mod tests {
         ] {
             assert!(check_level(valid_level).is_ok(), "{valid_level}");
         }
-        for invalid_level in ["inof", "warning", "verbose", "info,debgu", "meridian_mirror=debgu", "6", "info debug"] {
+        for invalid_level in
+            ["inof", "warning", "verbose", "info,debgu", "meridian_mirror=debgu", "6", "info debug"]
+        {
             let error = check_level(invalid_level).unwrap_err();
             assert!(
                 error.contains("not a log level") && error.contains("expected one of off, error"),

@@ -1,7 +1,9 @@
 //! Computes the upper bound on a node's memory use from its configured limits.
 
 use meridian_admin::read_server::PEER_READ_BUDGET_BYTES;
-use meridian_gateway::gateway::budgets::{CURSOR_BUDGET_BYTES, DECODED_EVENTS_BUDGET_BYTES, UNPACK_BUDGET_BYTES, USAGE_METERING_BUDGET_BYTES};
+use meridian_gateway::gateway::budgets::{
+    CURSOR_BUDGET_BYTES, DECODED_EVENTS_BUDGET_BYTES, UNPACK_BUDGET_BYTES, USAGE_METERING_BUDGET_BYTES,
+};
 use meridian_gateway::gateway::quota_table::THROTTLED_BATCH_BYTES;
 use meridian_gateway::gateway::shared_readers::RESPONSE_CACHE_BYTES;
 use meridian_groups::runtime::memory::MAX_GROUP_OVERSHOOT_BYTES;
@@ -115,7 +117,9 @@ impl NodeConfig {
                 .saturating_mul(limits.connection_window_bytes.0.saturating_add(bytes_per_connection)),
             (limits.requests as u64).saturating_mul(REQUEST_MEMORY_BYTES),
             (limits.subscribers as u64).saturating_mul(SUBSCRIPTION_MEMORY_BYTES),
-            link_count.saturating_mul(limits.link_credit_bytes.0.saturating_mul(3).saturating_add(LINK_MEMORY_BYTES)),
+            link_count.saturating_mul(
+                limits.link_credit_bytes.0.saturating_mul(3).saturating_add(LINK_MEMORY_BYTES),
+            ),
             extra_connections
                 .saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_MEMORY_BYTES)),
             LINK_READ_MEMORY_BYTES,
@@ -156,7 +160,10 @@ mod tests {
             1024 + MAX_REJECTED_CONNECTIONS as u64
         );
         let connections = (config.limits.connections + MAX_REJECTED_CONNECTIONS) as u64;
-        assert_eq!(bound_increase(&|c| c.tls.client_cert = Some("x".into())), connections * TLS_OVERHEAD_BYTES);
+        assert_eq!(
+            bound_increase(&|c| c.tls.client_cert = Some("x".into())),
+            connections * TLS_OVERHEAD_BYTES
+        );
         let kafka = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 9092)));
         assert_eq!(
             bound_increase(&|c| c.listen.kafka = kafka),
@@ -174,13 +181,17 @@ mod tests {
         }
         three_nodes.check().unwrap();
         let watch_bytes = three_nodes.limits.subscribers as u64 * LANE_WATCH_MEMORY_BYTES;
-        let peer_bytes = 2 * (three_nodes.limits.replication_bytes.0 + REGION_PEER_MEMORY_BYTES + watch_bytes);
+        let peer_bytes =
+            2 * (three_nodes.limits.replication_bytes.0 + REGION_PEER_MEMORY_BYTES + watch_bytes);
         assert_eq!(three_nodes.memory_bound().0 - baseline_bytes, peer_bytes, "only those of its own region");
         three_nodes.cluster.nodes.push(node_entry(5, "eu"));
         three_nodes.check().unwrap();
         assert_eq!(
             three_nodes.memory_bound().0 - baseline_bytes,
-            peer_bytes + three_nodes.limits.link_credit_bytes.0 + EXTRA_CONNECTION_MEMORY_BYTES + REMOTE_NODE_MEMORY_BYTES,
+            peer_bytes
+                + three_nodes.limits.link_credit_bytes.0
+                + EXTRA_CONNECTION_MEMORY_BYTES
+                + REMOTE_NODE_MEMORY_BYTES,
             "a second one elsewhere may get a connection"
         );
         let mut huge_config = config;

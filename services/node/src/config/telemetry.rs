@@ -129,7 +129,10 @@ impl TelemetrySection {
 
     /// Applies the `OTEL_…` environment variables, and returns a warning for each unusable one. The exporter reads the
     /// variables for headers and resource attributes itself.
-    pub fn with_env_overrides(mut self, read_env_var: impl Fn(&str) -> Option<String>) -> (Self, Vec<String>) {
+    pub fn with_env_overrides(
+        mut self,
+        read_env_var: impl Fn(&str) -> Option<String>,
+    ) -> (Self, Vec<String>) {
         let mut warnings = Vec::new();
         let non_empty_var = |name: &str| {
             read_env_var(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
@@ -158,7 +161,9 @@ impl TelemetrySection {
         if let Some((name, value)) = otlp_var("ENDPOINT") {
             let is_generic = name == "OTEL_EXPORTER_OTLP_ENDPOINT";
             let url = match self.protocol {
-                OtlpProtocol::Http if is_generic => format!("{}{TRACES_URL_PATH}", value.trim_end_matches('/')),
+                OtlpProtocol::Http if is_generic => {
+                    format!("{}{TRACES_URL_PATH}", value.trim_end_matches('/'))
+                }
                 _ => value,
             };
             let overridden_section = Self { endpoint: Some(url), ..self.clone() };
@@ -208,7 +213,10 @@ mod tests {
         let is_on =
             |section: &TelemetrySection, variables| with_env_overrides(section.clone(), variables).0.traces;
         assert!(!is_on(&tracing_off, &[]) && is_on(&tracing_on, &[]));
-        assert!(!is_on(&tracing_off, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:1")]), "it may be meant for others");
+        assert!(
+            !is_on(&tracing_off, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:1")]),
+            "it may be meant for others"
+        );
         assert!(is_on(&tracing_off, &[("OTEL_TRACES_EXPORTER", "otlp")]));
         assert!(!is_on(&tracing_on, &[("OTEL_TRACES_EXPORTER", "none")]));
         assert!(!is_on(&tracing_on, &[("OTEL_TRACES_EXPORTER", "otlp"), ("OTEL_SDK_DISABLED", "True")]));
@@ -216,25 +224,40 @@ mod tests {
 
     #[test]
     fn trace_variables_override_generic_variables_and_file() {
-        let file_section = TelemetrySection { endpoint: Some("http://file:1".to_owned()), ..Default::default() };
+        let file_section =
+            TelemetrySection { endpoint: Some("http://file:1".to_owned()), ..Default::default() };
         let generic_endpoint_var = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://all:4318/otlp/");
         let http_protocol_var = ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf");
         assert_eq!(collector_url(&file_section), "http://file:1/");
-        assert_eq!(collector_url(&with_env_overrides(file_section.clone(), &[http_protocol_var]).0), "http://file:1/v1/traces");
         assert_eq!(
-            collector_url(&with_env_overrides(file_section.clone(), &[http_protocol_var, generic_endpoint_var]).0),
+            collector_url(&with_env_overrides(file_section.clone(), &[http_protocol_var]).0),
+            "http://file:1/v1/traces"
+        );
+        assert_eq!(
+            collector_url(
+                &with_env_overrides(file_section.clone(), &[http_protocol_var, generic_endpoint_var]).0
+            ),
             "http://all:4318/otlp/v1/traces"
         );
         let traces_endpoint_var = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "https://traces/x");
         assert_eq!(
-            collector_url(&with_env_overrides(file_section.clone(), &[http_protocol_var, generic_endpoint_var, traces_endpoint_var]).0),
+            collector_url(
+                &with_env_overrides(
+                    file_section.clone(),
+                    &[http_protocol_var, generic_endpoint_var, traces_endpoint_var]
+                )
+                .0
+            ),
             "https://traces/x"
         );
         let (overridden_section, warnings) = with_env_overrides(
             file_section,
             &[("OTEL_EXPORTER_OTLP_TIMEOUT", "250"), ("OTEL_EXPORTER_OTLP_CERTIFICATE", "ca.crt")],
         );
-        assert_eq!((overridden_section.timeout, overridden_section.ca), (Span::millis(250), Some("ca.crt".into())));
+        assert_eq!(
+            (overridden_section.timeout, overridden_section.ca),
+            (Span::millis(250), Some("ca.crt".into()))
+        );
         assert!(warnings.is_empty());
         assert_eq!(
             collector_url(&with_env_overrides(TelemetrySection::default(), &[http_protocol_var]).0),
@@ -259,8 +282,10 @@ mod tests {
     #[test]
     fn invalid_endpoint_variable_disables_tracing() {
         let tracing_on = TelemetrySection { traces: true, ..Default::default() };
-        let (section, warnings) =
-            with_env_overrides(tracing_on, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://me:secret@collector:4317")]);
+        let (section, warnings) = with_env_overrides(
+            tracing_on,
+            &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://me:secret@collector:4317")],
+        );
         assert!(!section.traces && warnings[0].ends_with("no spans are sent"), "{warnings:?}");
         assert!(!warnings[0].contains("secret@"), "{warnings:?}");
     }

@@ -149,7 +149,9 @@ fn listener_with_certificate_requires_tls_by_default() {
         (Some(PeerMode::Require), Some(ClientMode::Require))
     );
     assert!(section.requires_tls("peer") && section.requires_tls("client") && !section.requires_tls("admin"));
-    let section = tls(&format!("{PEER_TLS_SETTINGS}\npeer_mode = \"prefer\"\n{CLIENT_TLS_SETTINGS}\nclient_mode = \"allow\""));
+    let section = tls(&format!(
+        "{PEER_TLS_SETTINGS}\npeer_mode = \"prefer\"\n{CLIENT_TLS_SETTINGS}\nclient_mode = \"allow\""
+    ));
     assert_eq!(
         (section.effective_peer_mode(), section.effective_client_mode()),
         (Some(PeerMode::Prefer), Some(ClientMode::Allow))
@@ -159,7 +161,8 @@ fn listener_with_certificate_requires_tls_by_default() {
         (TlsSection::default().effective_peer_mode(), TlsSection::default().effective_client_mode()),
         (None, None)
     );
-    let config = parse(&format!("{VALID_CONFIG}\n[tls]\n{PEER_TLS_SETTINGS}\nconnection_age = \"90s\"")).unwrap();
+    let config =
+        parse(&format!("{VALID_CONFIG}\n[tls]\n{PEER_TLS_SETTINGS}\nconnection_age = \"90s\"")).unwrap();
     assert_eq!(parse(&config.to_toml().unwrap()).unwrap(), config);
     assert_eq!(config.resolve_path(Path::new("n.crt")), Path::new("world/eu-1/n.crt"));
 }
@@ -174,7 +177,11 @@ fn rejects_incomplete_tls_settings() {
         ("peer_mode = \"require\"".to_owned(), "peer_mode", "without tls.peer_cert"),
         ("client_mode = \"allow\"".to_owned(), "client_mode", "without tls.client_cert"),
         (PEER_TLS_SETTINGS.replace("peer_ca", "admin_key"), "admin_cert", "is missing"),
-        (PEER_TLS_SETTINGS.replace("\npeer_ca = \"ca.crt\"", ""), "peer_ca", "the CA that signs node certificates"),
+        (
+            PEER_TLS_SETTINGS.replace("\npeer_ca = \"ca.crt\"", ""),
+            "peer_ca",
+            "the CA that signs node certificates",
+        ),
         (format!("{PEER_TLS_SETTINGS}\nconnection_age = \"10ms\""), "connection_age", "minimum is 1s"),
     ] {
         let message = error_with(&format!("[tls]\n{text}"));
@@ -208,7 +215,8 @@ fn non_loopback_listener_requires_tls_and_auth() {
         assert!(!parse_non_loopback(&tls, "insecure_non_loopback = true").unwrap().auth.required);
     }
     assert!(!parse(VALID_CONFIG).unwrap().auth.required);
-    let auth_disabled_config = parse_non_loopback(&format!("{full_tls_settings}\n[auth]\nrequired = false"), "").unwrap();
+    let auth_disabled_config =
+        parse_non_loopback(&format!("{full_tls_settings}\n[auth]\nrequired = false"), "").unwrap();
     assert!(!auth_disabled_config.auth.required, "where it is written it decides");
 }
 
@@ -267,7 +275,8 @@ fn joining_node_must_advertise_addresses() {
     assert!(founder.is_founder());
     assert_eq!(founder.advertised_addresses().0, "http://127.0.0.1:7502");
     // A joining node need not list a founder of every region.
-    let one_region_toml = joining_node_config(ADVERTISE_SETTINGS).replace("id = 1\nregion = \"us\"", "id = 1\nregion = \"eu\"");
+    let one_region_toml =
+        joining_node_config(ADVERTISE_SETTINGS).replace("id = 1\nregion = \"us\"", "id = 1\nregion = \"eu\"");
     assert_eq!(parse(&one_region_toml).unwrap().region_peer_count(), 2);
     // A replacement node may reuse the addresses of a founder that the file still lists.
     parse(&joining_node_config(&ADVERTISE_SETTINGS.replace("7503", "7501").replace("7403", "7401"))).unwrap();
@@ -280,14 +289,19 @@ fn joining_node_must_advertise_addresses() {
             "node.advertise_peer",
             "does not start with http:// or https://",
         ),
-        (&ADVERTISE_SETTINGS.replace("7403", "7503"), "node.advertise_client", "differ from node.advertise_peer"),
+        (
+            &ADVERTISE_SETTINGS.replace("7403", "7503"),
+            "node.advertise_client",
+            "differ from node.advertise_peer",
+        ),
     ] {
         let message = parse(&joining_node_config(extra_toml)).unwrap_err().to_string();
         assert!(message.contains(&format!("{key}: ")) && message.contains(expected), "{message}");
     }
     let founder = error_after_replace("[node]\nid = 2", &format!("[node]\nid = 2\n{ADVERTISE_SETTINGS}"));
     assert!(founder.contains("node.advertise_peer: node 2 is a founder"), "{founder}");
-    let modified_toml = joining_node_config(ADVERTISE_SETTINGS).replacen("region = \"eu\"", "region = \"ap\"", 1);
+    let modified_toml =
+        joining_node_config(ADVERTISE_SETTINGS).replacen("region = \"eu\"", "region = \"ap\"", 1);
     let message = parse(&modified_toml).unwrap_err().to_string();
     assert!(message.contains("node.region: ap is not listed in cluster.regions"), "{message}");
 }
@@ -312,7 +326,11 @@ fn accepts_multiple_nodes_per_region() {
         assert_eq!(config.region_peer_count(), expected_peers);
         assert_eq!(parse(&config.to_toml().unwrap()).unwrap(), config);
     }
-    assert_eq!(parse(&config_with_nodes("us", 2)).unwrap().region_peer_count(), 0, "they are another region's");
+    assert_eq!(
+        parse(&config_with_nodes("us", 2)).unwrap().region_peer_count(),
+        0,
+        "they are another region's"
+    );
     let message = parse(&config_with_nodes("eu", 63)).unwrap_err().to_string();
     assert!(message.contains("cluster.nodes: 65 nodes are too many; the maximum is 64"), "{message}");
     // Ids and addresses must also be unique within a region.
@@ -363,7 +381,10 @@ fn listen_ports_default_to_advertised_ports() {
         listeners.map(|(_, address)| address.port()).collect::<Vec<_>>()
     };
     assert_eq!(ports(toml_without_listen), [7402, 7502, 7601]);
-    assert_eq!(ports(&format!("{toml_without_listen}[listen]\nclient = \"127.0.0.1:9000\"")), [9000, 7502, 7601]);
+    assert_eq!(
+        ports(&format!("{toml_without_listen}[listen]\nclient = \"127.0.0.1:9000\"")),
+        [9000, 7502, 7601]
+    );
     // A non-loopback address does not set the listen port, because it may be a proxy.
     let modified_toml = toml_without_listen.replace("http://127.0.0.1:7402", "http://eu.example:443");
     assert_eq!(ports(&modified_toml), [7401, 7502, 7601]);
@@ -388,7 +409,8 @@ fn derives_advertised_kafka_address() {
         Some("eu-1.example:19092")
     );
     let remote_config = VALID_CONFIG.replace("http://127.0.0.1:7402", "https://eu-1.example:443");
-    let remote_config = parse(&remote_config.replace("[listen]", &format!("[listen]\n{loopback_listener}"))).unwrap();
+    let remote_config =
+        parse(&remote_config.replace("[listen]", &format!("[listen]\n{loopback_listener}"))).unwrap();
     assert_eq!(remote_config.kafka_address().map(String::from).as_deref(), Some("eu-1.example:9092"));
     assert_eq!(parse(&remote_config.to_toml().unwrap()).unwrap(), remote_config);
     for (client, kafka, host) in [

@@ -132,10 +132,16 @@ impl TlsSection {
         for ((cert_setting, certificate), (setting, private_key)) in cert_key_pairs {
             match (certificate, private_key) {
                 (Some(_), None) => {
-                    return Some((setting, format!("is missing; set it to the private key for tls.{cert_setting}")));
+                    return Some((
+                        setting,
+                        format!("is missing; set it to the private key for tls.{cert_setting}"),
+                    ));
                 }
                 (None, Some(_)) => {
-                    return Some((cert_setting, format!("is missing; set it to the certificate for tls.{setting}")));
+                    return Some((
+                        cert_setting,
+                        format!("is missing; set it to the certificate for tls.{setting}"),
+                    ));
                 }
                 _ => {}
             }

@@ -158,7 +158,8 @@ mod tests {
         assert_eq!(ByteSize(1500).to_string(), "1500B");
         assert_eq!("64 MiB".parse(), Ok(ByteSize::mib(64)));
         assert_eq!(["64", "64MB"].map(str::parse::<ByteSize>), [Ok(ByteSize(64)), Ok(ByteSize(64_000_000))]);
-        for invalid_text in ["", "MiB", "64Mb", "-1KiB", "1.5GiB", "99999999999999999999B", "18446744073709551615KiB"]
+        for invalid_text in
+            ["", "MiB", "64Mb", "-1KiB", "1.5GiB", "99999999999999999999B", "18446744073709551615KiB"]
         {
             assert!(invalid_text.parse::<ByteSize>().is_err(), "{invalid_text}");
         }

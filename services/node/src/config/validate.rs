@@ -101,9 +101,10 @@ impl NodeConfig {
 
     fn check_nodes(&self) -> Result<(), ConfigError> {
         if self.cluster.nodes.is_empty() {
-            return Err(
-                self.setting_error("cluster.nodes", "must list the founders, the nodes that bootstrap the cluster")
-            );
+            return Err(self.setting_error(
+                "cluster.nodes",
+                "must list the founders, the nodes that bootstrap the cluster",
+            ));
         }
         let count = self.cluster.nodes.len();
         if count > MAX_FOUNDERS {
@@ -119,18 +120,23 @@ impl NodeConfig {
                 return Err(self.setting_error(key("id"), "node ids start at 1"));
             }
             if let Some(earlier_entry) = ids.insert(node.id, i) {
-                return Err(self
-                    .setting_error(key("id"), format!("{} is already the id of cluster.nodes[{earlier_entry}]", node.id)));
+                return Err(self.setting_error(
+                    key("id"),
+                    format!("{} is already the id of cluster.nodes[{earlier_entry}]", node.id),
+                ));
             }
             if self.region_by_name(&node.region).is_none() {
-                return Err(
-                    self.setting_error(key("region"), format!("{} is not listed in cluster.regions", node.region))
-                );
+                return Err(self.setting_error(
+                    key("region"),
+                    format!("{} is not listed in cluster.regions", node.region),
+                ));
             }
             for (field, url) in [("peer", &node.peer), ("client", &node.client)] {
                 endpoint_host(url).map_err(|reason| self.setting_error(key(field), reason))?;
                 if let Some(earlier_entry) = addresses.insert(url.as_str(), key(field)) {
-                    return Err(self.setting_error(key(field), format!("{url} is already used by {earlier_entry}")));
+                    return Err(
+                        self.setting_error(key(field), format!("{url} is already used by {earlier_entry}"))
+                    );
                 }
             }
         }
@@ -182,7 +188,10 @@ impl NodeConfig {
     }
 
     /// Validates the settings of a node that joins, or has joined, an existing cluster.
-    fn check_joining_node(&self, advertised_addresses: [(&str, &Option<String>); 2]) -> Result<(), ConfigError> {
+    fn check_joining_node(
+        &self,
+        advertised_addresses: [(&str, &Option<String>); 2],
+    ) -> Result<(), ConfigError> {
         let local_node = &self.node;
         let founder_ids: Vec<_> = self.cluster.nodes.iter().map(|n| n.id.to_string()).collect();
         if local_node.id.get() == 0 {
@@ -208,9 +217,10 @@ impl NodeConfig {
             return Err(self.setting_error("node.advertise_client", "must differ from node.advertise_peer"));
         }
         if self.region_by_name(&local_node.region).is_none() {
-            return Err(
-                self.setting_error("node.region", format!("{} is not listed in cluster.regions", local_node.region))
-            );
+            return Err(self.setting_error(
+                "node.region",
+                format!("{} is not listed in cluster.regions", local_node.region),
+            ));
         }
         Ok(())
     }
@@ -218,7 +228,9 @@ impl NodeConfig {
     fn check_listeners(&self) -> Result<(), ConfigError> {
         let listeners = self.listen.named_addresses();
         for (i, (name, address)) in listeners.iter().enumerate() {
-            if let Some((other_listener, _)) = listeners[..i].iter().find(|(_, a)| a == address && a.port() != 0) {
+            if let Some((other_listener, _)) =
+                listeners[..i].iter().find(|(_, a)| a == address && a.port() != 0)
+            {
                 return Err(self.setting_error(
                     format!("listen.{name}"),
                     format!("{address} is already used by listen.{other_listener}; give each listener its own port"),
@@ -245,7 +257,9 @@ impl NodeConfig {
 
     fn check_kafka(&self) -> Result<(), ConfigError> {
         if !(1..=7 * 24 * 3600).contains(&self.kafka.max_transaction_timeout.get().as_secs()) {
-            return Err(self.setting_error("kafka.max_transaction_timeout", "expected a duration from 1s to 168h"));
+            return Err(
+                self.setting_error("kafka.max_transaction_timeout", "expected a duration from 1s to 168h")
+            );
         }
         match (&self.node.advertise_kafka, self.listen.kafka) {
             (Some(_), None) => Err(self.setting_error(
@@ -288,21 +302,24 @@ impl NodeConfig {
         let counts = [("limits.connections", limits.connections), ("limits.requests", limits.requests)];
         for (key, count) in counts {
             if !(1..=MAX_CONCURRENCY).contains(&count) {
-                return Err(
-                    self.setting_error(key, format!("{count} is out of range: expected 1 to {MAX_CONCURRENCY}"))
-                );
+                return Err(self.setting_error(
+                    key,
+                    format!("{count} is out of range: expected 1 to {MAX_CONCURRENCY}"),
+                ));
             }
         }
         if limits.connection_window_bytes.get() > MAX_FLOW_WINDOW_BYTES {
-            return Err(
-                self.setting_error("limits.connection_window_bytes", "must be less than 2GiB, the HTTP/2 limit")
-            );
+            return Err(self.setting_error(
+                "limits.connection_window_bytes",
+                "must be less than 2GiB, the HTTP/2 limit",
+            ));
         }
         if storage.retention_check_every.get() < MIN_RETENTION_CHECK_INTERVAL {
             let min = super::Span(MIN_RETENTION_CHECK_INTERVAL);
-            return Err(
-                self.setting_error("storage.retention_check_every", format!("is too short; the minimum is {min}"))
-            );
+            return Err(self.setting_error(
+                "storage.retention_check_every",
+                format!("is too short; the minimum is {min}"),
+            ));
         }
         if limits.slow_reader.get().is_zero() {
             return Err(self.setting_error("limits.slow_reader", "must be greater than 0"));
@@ -367,7 +384,10 @@ impl NodeConfig {
             return invalid("heartbeat", format!("{heartbeat} is too short; the minimum is 1ms"));
         }
         if election_min.get() < heartbeat.get() * 2 {
-            return invalid("election_min", format!("{election_min} is less than two heartbeats ({heartbeat})"));
+            return invalid(
+                "election_min",
+                format!("{election_min} is less than two heartbeats ({heartbeat})"),
+            );
         }
         if election_max <= election_min {
             return invalid(

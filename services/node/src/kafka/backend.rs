@@ -160,7 +160,10 @@ impl Caller for NodeCaller {
         self.session.can_publish(stream)
     }
 
-    async fn send_transaction_request(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
+    async fn send_transaction_request(
+        &self,
+        request: v1::TransactionRequest,
+    ) -> Result<v1::TransactionResponse, ApiError> {
         Box::pin(self.session.send_transaction_request(request)).await
     }
 
@@ -171,14 +174,23 @@ impl Caller for NodeCaller {
     ) -> Result<Vec<Extent>, ApiError> {
         let extents = self.session.extents(stream.id, since).await?.into_iter();
         Ok(extents
-            .map(|LaneExtent { lane, start_offset, end_offset, stable_offset, time_offset, retained_bytes }| Extent {
-                lane,
-                start: start_offset,
-                end: end_offset,
-                stable_offset,
-                offset_at_time: time_offset,
-                bytes: retained_bytes,
-            })
+            .map(
+                |LaneExtent {
+                     lane,
+                     start_offset,
+                     end_offset,
+                     stable_offset,
+                     time_offset,
+                     retained_bytes,
+                 }| Extent {
+                    lane,
+                    start: start_offset,
+                    end: end_offset,
+                    stable_offset,
+                    offset_at_time: time_offset,
+                    bytes: retained_bytes,
+                },
+            )
             .collect())
     }
 
@@ -194,12 +206,28 @@ impl Caller for NodeCaller {
         let to_lane_fetch = |ReadRequest { lane, from: from_offset, max_bytes, read_committed }| LaneFetch {
             lane,
             from_offset,
-             max_bytes,
+            max_bytes,
             only_stable: read_committed,
         };
         let lane_fetches: Vec<LaneFetch> = requests.into_iter().map(to_lane_fetch).collect();
-        let to_read_result = |FetchedLane { batches, start_offset, end_offset, stable_offset, aborted_offsets, transaction_notices, memory_permit }| {
-            ReadResult { batches, start: start_offset, end: end_offset, stable_offset, aborted_offsets, stalled_transactions: transaction_notices, memory_guard: memory_permit }
+        let to_read_result = |FetchedLane {
+                                  batches,
+                                  start_offset,
+                                  end_offset,
+                                  stable_offset,
+                                  aborted_offsets,
+                                  transaction_notices,
+                                  memory_permit,
+                              }| {
+            ReadResult {
+                batches,
+                start: start_offset,
+                end: end_offset,
+                stable_offset,
+                aborted_offsets,
+                stalled_transactions: transaction_notices,
+                memory_guard: memory_permit,
+            }
         };
         self.session.read(&lane_fetches).await.into_iter().map(|read| read.map(to_read_result)).collect()
     }

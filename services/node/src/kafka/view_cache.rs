@@ -52,7 +52,11 @@ impl ViewCache {
             self.0.lock().get(&row.id).filter(|entry| entry.is_fresh(row)).map(|entry| entry.view.clone());
         entry.unwrap_or_else(|| {
             let view = Arc::new(leaders.build_view(row));
-            self.insert(CacheEntry { stream_row: row.clone(), cached_at: Instant::now(), view: view.clone() });
+            self.insert(CacheEntry {
+                stream_row: row.clone(),
+                cached_at: Instant::now(),
+                view: view.clone(),
+            });
             view
         })
     }
@@ -75,7 +79,9 @@ pub(super) fn writer_regions(parts: &BackendParts) -> Vec<WriterRegion> {
         let closed_origins = region.origins().filter(|origin| *origin != region.origin());
         writers.extend(closed_origins.filter_map(|origin| WriterRegion::closed(&region.name, origin)));
     }
-    writers.sort_by_key(|writer| (writer.is_closed, writer.origin.region != local_region, writer.region.clone()));
+    writers.sort_by_key(|writer| {
+        (writer.is_closed, writer.origin.region != local_region, writer.region.clone())
+    });
     writers
 }
 
@@ -107,7 +113,8 @@ impl<'a> LeaderLookup<'a> {
     fn build_view(&mut self, row: &StreamRow) -> StreamView {
         let writers = writer_regions(self.parts);
         let partitions = row.settings.partitions;
-        let leader = |partition| self.leader_of(self.parts.shard_host.local_shard_id(row.id, Partition(partition)));
+        let leader =
+            |partition| self.leader_of(self.parts.shard_host.local_shard_id(row.id, Partition(partition)));
         let leaders = (0..partitions).map(leader).collect();
         let rules = meridian_kafka::topic_rules(&row.settings.labels);
         StreamView { id: row.id, name: row.name.clone(), partitions, writer_regions: writers, leaders, rules }

@@ -69,9 +69,13 @@ pub(super) fn serve(
     };
     let (address, max_connections) =
         (node.config.listen.admin, fd_limit::max_admin_connections(node.config.limits.connections));
-    let incoming =
-        limit_connections(accept_with_retry(listener, "admin"), "admin", max_connections, node.tls.admin.clone())
-            .boxed();
+    let incoming = limit_connections(
+        accept_with_retry(listener, "admin"),
+        "admin",
+        max_connections,
+        node.tls.admin.clone(),
+    )
+    .boxed();
     let router = admin.router().merge(Console::new(node, serving).router()).layer(from_fn(track_request));
     let service = router.into_make_service_with_connect_info::<AdminConnection>();
     tokio::spawn(async move {
@@ -169,8 +173,10 @@ struct AdminState {
 
 impl AdminState {
     fn router(self) -> Router {
-        let public_routes = Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(get_readiness));
-        let mut router = Router::new().route("/metrics", get(get_metrics)).route("/raft", get(get_raft_status));
+        let public_routes =
+            Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(get_readiness));
+        let mut router =
+            Router::new().route("/metrics", get(get_metrics)).route("/raft", get(get_raft_status));
         if self.raft_switch_enabled {
             router = router.route("/raft/stop", post(raft_stop)).route("/raft/start", post(raft_start));
         }

@@ -132,7 +132,8 @@ impl ClientServers {
         tasks.spawn(admin.clone().poll_gap_holders());
         tasks.spawn(admin.clone().watch_stalls());
         tasks.spawn(run_overview_sampler(admin.clone()));
-        let (routes, health) = build_routes(&admin).await.map_err(|error| ServeError::Server(error.to_string()))?;
+        let (routes, health) =
+            build_routes(&admin).await.map_err(|error| ServeError::Server(error.to_string()))?;
         let (kafka_ready, shutdown) = (CancellationToken::new(), CancellationToken::new());
         let limits = &node.config.limits;
         let flow_window_bytes = u32::try_from(limits.connection_window_bytes.0).unwrap_or(u32::MAX);

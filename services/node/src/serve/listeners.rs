@@ -77,7 +77,9 @@ async fn bind_with_retry(listener: &'static str, address: SocketAddr) -> Result<
                 }
                 tokio::time::sleep(BIND_RETRY_INTERVAL).await;
             }
-            bind_result => return bind_result.map_err(|source| ServeError::Listen { listener, address, source }),
+            bind_result => {
+                return bind_result.map_err(|source| ServeError::Listen { listener, address, source });
+            }
         }
     }
 }

@@ -52,9 +52,13 @@ pub(super) fn serve(
         Arc::new(node.region.clone()),
     );
     let max_connections = fd_limit::max_peer_connections(node.config.limits.connections);
-    let incoming =
-        limit_connections(accept_with_retry(listener, "peer"), "peer", max_connections, node.tls.peer.clone())
-            .map(|(stream, _)| Ok::<_, std::io::Error>(PeerStream::new(stream)));
+    let incoming = limit_connections(
+        accept_with_retry(listener, "peer"),
+        "peer",
+        max_connections,
+        node.tls.peer.clone(),
+    )
+    .map(|(stream, _)| Ok::<_, std::io::Error>(PeerStream::new(stream)));
     tokio::spawn(
         Server::builder()
             .initial_stream_window_size(4 * 1024 * 1024)
@@ -67,8 +71,12 @@ pub(super) fn serve(
             .add_service(RegionServer::new(node.region.clone()).into_service())
             .add_service(ReadServer::new(services.admin.clone()).into_service())
             .add_service(NodeProxy::for_peers(services.admin.clone()))
-            .add_service(AddressServer::new(services.admin.clone(), node.peer_validator.clone()).into_service())
-            .add_service(OverviewServer::new(services.admin.clone(), node.peer_validator.clone()).into_service())
+            .add_service(
+                AddressServer::new(services.admin.clone(), node.peer_validator.clone()).into_service(),
+            )
+            .add_service(
+                OverviewServer::new(services.admin.clone(), node.peer_validator.clone()).into_service(),
+            )
             .add_service(
                 PeerServiceServer::new(link_server)
                     .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)

@@ -16,7 +16,7 @@ use meridian_metadata::{
 use meridian_mirror::{DurableMarks, NodeIdentity};
 use meridian_region::{
     BootstrapError, CatalogShards, ClusterPlan, Founder, RegionAgent, RegionConfig, announce_cluster,
-    join_cluster, join_region, build_peer_validator, reconcile_catalog_members, reconcile_nodes,
+    build_peer_validator, join_cluster, join_region, reconcile_catalog_members, reconcile_nodes,
     report_feature_level, run_auto_restore, wait_until_excluded,
 };
 use meridian_types::{Clock, Origin};
@@ -220,7 +220,8 @@ fn placement_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &D
 /// restart.
 fn local_origin(config: &NodeConfig, state: &Catalog) -> Origin {
     let catalog_origin = state.region_by_name(&config.node.region).map(|region| region.origin());
-    let first_incarnation = || config.region_by_name(&config.node.region).map(|region| Origin::first(region.id));
+    let first_incarnation =
+        || config.region_by_name(&config.node.region).map(|region| Origin::first(region.id));
     catalog_origin.or_else(first_incarnation).unwrap_or_default()
 }
 

@@ -97,9 +97,11 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
     let backups = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         BackupServiceServer::new(BackupApi(admin.with_gateway(caller_gateway)))
     });
-    let cluster =
-        wrap_with_auth(gateway, admin, |admin, caller_gateway| NodeProxy::for_clients(admin.with_gateway(caller_gateway)));
-    let access = AuthService::new(gateway, |caller_gateway| AccessServiceServer::new(AccessApi(caller_gateway)));
+    let cluster = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
+        NodeProxy::for_clients(admin.with_gateway(caller_gateway))
+    });
+    let access =
+        AuthService::new(gateway, |caller_gateway| AccessServiceServer::new(AccessApi(caller_gateway)));
     let routes = Routes::new(health_service)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)

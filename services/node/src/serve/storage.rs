@@ -59,7 +59,8 @@ impl Storage {
             memtable_bytes: index_memory_bytes / 2,
             ..RocksConfig::default()
         };
-        let index = Arc::new(Index::open(Arc::new(RocksKeyValue::open(&data_dir.layout.index, &rocks_config)?))?);
+        let index =
+            Arc::new(Index::open(Arc::new(RocksKeyValue::open(&data_dir.layout.index, &rocks_config)?))?);
         let (mut volume, recovered) = open_volume(&node.config, data_dir, &index)?;
         let (metrics, disk_syncs) = (node.metrics.clone(), node.disk_syncs.clone());
         volume.set_round_observer(move |round| {
@@ -105,8 +106,12 @@ impl Storage {
         )
         .inspect_err(|_| writer.shutdown())?;
         let shard_host = Arc::new(shard_host);
-        let mirrored_by_all = mirrored_seq_lookup(node.local_origin, node.catalog.clone(), node.durable_marks.clone());
-        shard_host.reader().retention_holds().set_policy(mirrored_by_all.clone(), node.config.storage.held_for_regions.get());
+        let mirrored_by_all =
+            mirrored_seq_lookup(node.local_origin, node.catalog.clone(), node.durable_marks.clone());
+        shard_host
+            .reader()
+            .retention_holds()
+            .set_policy(mirrored_by_all.clone(), node.config.storage.held_for_regions.get());
         let mut tasks = JoinSet::new();
         tasks.spawn({
             let shard_host = shard_host.clone();
@@ -124,7 +129,12 @@ impl Storage {
             let retention: RetentionLookup = Arc::new(move |stream| {
                 let CatalogRetention { max_age, max_bytes_per_lane, trim_cursor: trimmed_to, deleted } =
                     catalog.state().retention_policy(stream, local_region);
-                Some(LaneRetention { max_age, retained_bytes: max_bytes_per_lane, trimmed_to, is_deleted: deleted })
+                Some(LaneRetention {
+                    max_age,
+                    retained_bytes: max_bytes_per_lane,
+                    trimmed_to,
+                    is_deleted: deleted,
+                })
             });
             let when_full = match storage.when_full {
                 WhenFull::Refuse => meridian_shard::DiskFullPolicy::Reject,
@@ -134,12 +144,16 @@ impl Storage {
                 Arc::new(GapRecorder::new(node.region.clone(), node.catalog.clone(), node.clock.clone()));
             let on_dropped = move |cleanup_report: CleanupReport| {
                 metrics.dropped_events.inc_by(cleanup_report.deleted_events);
-                metrics.dropped_early_events.inc_by(cleanup_report.early_drops.iter().map(EarlyDrop::events).sum());
+                metrics
+                    .dropped_early_events
+                    .inc_by(cleanup_report.early_drops.iter().map(EarlyDrop::events).sum());
                 metrics.dropped_bytes.inc_by(cleanup_report.deleted_bytes);
                 metrics.settled_files.inc_by(cleanup_report.compacted_files);
                 if !cleanup_report.early_drops.is_empty() {
                     let gap_recorder = gap_recorder.clone();
-                    tokio::spawn(async move { gap_recorder.record_early_drops(cleanup_report.early_drops).await });
+                    tokio::spawn(
+                        async move { gap_recorder.record_early_drops(cleanup_report.early_drops).await },
+                    );
                 }
             };
             async move { shard_host.run_cleaner(config, retention, when_full, on_dropped).await }

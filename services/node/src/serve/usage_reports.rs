@@ -28,7 +28,9 @@ pub(super) fn load(dir: &Path) -> io::Result<Vec<u8>> {
     let reason = match header.map(|(version, reports)| (u32::from_le_bytes(*version), reports)) {
         Some((FORMAT_VERSION, reports)) => return Ok(reports.to_vec()),
         Some((version, _)) => {
-            format!("has format {version}, but this release supports format {FORMAT_VERSION}; upgrade this node")
+            format!(
+                "has format {version}, but this release supports format {FORMAT_VERSION}; upgrade this node"
+            )
         }
         None => "is damaged; delete the file".to_owned(),
     };

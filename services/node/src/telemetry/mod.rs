@@ -140,7 +140,9 @@ fn node_resource(local_node: &NodeIdentity) -> Resource {
         KeyValue::new("meridian.node", i64::from(local_node.node.0)),
     ];
     let is_overridden = |defaults: &KeyValue| {
-        env_resource.get_ref(&defaults.key).is_some_and(|value| !value.as_str().starts_with("unknown_service"))
+        env_resource
+            .get_ref(&defaults.key)
+            .is_some_and(|value| !value.as_str().starts_with("unknown_service"))
     };
     Resource::builder()
         .with_attributes(defaults.into_iter().filter(|defaults| !is_overridden(defaults)))

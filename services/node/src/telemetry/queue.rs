@@ -51,7 +51,8 @@ impl Traces for StepQueue {
         let steps = self.sender.read();
         let Some(steps) = &*steps else { return false };
         let bytes = step.batch.len();
-        let has_capacity = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= MAX_TRACE_QUEUE_BYTES;
+        let has_capacity =
+            self.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= MAX_TRACE_QUEUE_BYTES;
         let is_queued = has_capacity && steps.try_send(step).is_ok();
         if !is_queued {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);

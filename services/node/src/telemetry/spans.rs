@@ -42,7 +42,8 @@ pub(super) fn build_span(step: &CompletedStep, sampled: &[SampledEvent], names: 
     } else {
         attributes.extend(sampled.first().map(message_id));
     }
-    let links = sampled.iter().map(|event| Link::new(span_context(&event.context), vec![message_id(event)], 0));
+    let links =
+        sampled.iter().map(|event| Link::new(span_context(&event.context), vec![message_id(event)], 0));
     SpanBuilder::from_name(format!("{operation} {}", names.stream))
         .with_kind(kind)
         .with_start_time(step.started_at)

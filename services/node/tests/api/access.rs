@@ -115,8 +115,13 @@ async fn principal_is_limited_to_its_grants() {
     let suggested_grant = "`meridian grant create service:billing publisher default/secrets`";
     assert!(error.to_string().contains(suggested_grant), "{error}");
     let denied_error = assert_reason(publish("secrets").await, Reason::PermissionDenied, "another stream");
-    let missing_stream_error = assert_reason(publish("no-such").await, Reason::PermissionDenied, "one that is not there");
-    assert_eq!(denied_error.message.replace("secrets", "no-such"), missing_stream_error.message, "both look alike");
+    let missing_stream_error =
+        assert_reason(publish("no-such").await, Reason::PermissionDenied, "one that is not there");
+    assert_eq!(
+        denied_error.message.replace("secrets", "no-such"),
+        missing_stream_error.message,
+        "both look alike"
+    );
     let names =
         |rows: Vec<v1::Stream>| rows.into_iter().map(|row| row.name.unwrap().stream).collect::<Vec<_>>();
     assert_eq!(names(billing.admin().list_streams().await.unwrap()), ["orders"]);
@@ -133,7 +138,9 @@ async fn principal_is_limited_to_its_grants() {
 
     // The owner of a tenant has no permissions outside it.
     assert!(owner.create_tenant("shop").await.unwrap() && !owner.create_tenant("shop").await.unwrap());
-    let shop_owner = client_with_key(&node, &create_service_account(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
+    let shop_owner =
+        client_with_key(&node, &create_service_account(&owner, "keeper", &[("owner", "shop/*")]).await)
+            .admin();
     assert!(shop_owner.create_grant(grant("service:billing", "viewer", "shop/*")).await.unwrap());
     assert!(shop_owner.create_grant(grant("service:billing", "viewer", "default/*")).await.is_err());
     assert_eq!(shop_owner.list_grants().await.unwrap().len(), 2);
@@ -218,8 +225,13 @@ async fn revocation_ends_idle_and_busy_streams() {
             "denied" => owner.delete_grant(grant(&principal, "developer", "default/*")).await.unwrap(),
             _ => owner.delete_service_account(&principal).await.unwrap(),
         });
-        let reasons =
-            async { tokio::join!(final_error_reason(idle_responses), final_error_reason(busy_responses), final_error_reason(publish_responses)) };
+        let reasons = async {
+            tokio::join!(
+                final_error_reason(idle_responses),
+                final_error_reason(busy_responses),
+                final_error_reason(publish_responses)
+            )
+        };
         let reasons = tokio::time::timeout(TEST_TIMEOUT, reasons).await.expect("they end");
         assert_eq!(reasons, (expected, expected, expected), "{name}");
         assert!(start.elapsed() < REVOCATION_TIMEOUT, "{name}: {:?}", start.elapsed());
@@ -328,7 +340,8 @@ async fn infers_tenant_unless_ambiguous() {
         (vec!["shop".into()], "shop")
     );
 
-    let two_tenant_key = create_service_account(&owner, "both", &[("viewer", "shop/*"), ("viewer", "default/orders")]).await;
+    let two_tenant_key =
+        create_service_account(&owner, "both", &[("viewer", "shop/*"), ("viewer", "default/orders")]).await;
     let error = assert_reason(list(&two_tenant_key).await, Reason::InvalidArgument, "which of them");
     assert!(error.message.ends_with("specify one of default, shop"), "{error}");
     assert_eq!(tenant(&two_tenant_key).await, "");
@@ -349,14 +362,20 @@ async fn grant_in_other_tenant_keeps_home_tenant() {
     for tenant in ["bank", "shop"] {
         owner.create_tenant(tenant).await.unwrap();
     }
-    let shop_owner = client_with_key(&node, &create_service_account(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
+    let shop_owner =
+        client_with_key(&node, &create_service_account(&owner, "keeper", &[("owner", "shop/*")]).await)
+            .admin();
     let tenant = async |key: &str| client_with_key(&node, key).admin().who_am_i().await.unwrap().tenant;
 
     let lender_key = create_service_account(&owner, "lender", &[("developer", "bank/*")]).await;
     shop_owner.create_grant(grant("service:lender", "consumer", "shop/orders")).await.unwrap();
     assert_eq!(tenant(&lender_key).await, "bank");
-    let home_tenant = v1::HomeTenant { principal: "service:lender".into(), tenant: "shop".into(), automatic: false };
-    assert!(shop_owner.set_home_tenant(home_tenant.clone()).await.is_err(), "only an owner of the cluster may");
+    let home_tenant =
+        v1::HomeTenant { principal: "service:lender".into(), tenant: "shop".into(), automatic: false };
+    assert!(
+        shop_owner.set_home_tenant(home_tenant.clone()).await.is_err(),
+        "only an owner of the cluster may"
+    );
     assert!(owner.set_home_tenant(home_tenant.clone()).await.unwrap());
     assert_eq!(
         (tenant(&lender_key).await.as_str(), owner.list_home_tenants().await.unwrap()),
@@ -418,7 +437,12 @@ async fn exposed_admin_listener_requires_key_except_for_health() {
         ("/readyz", None, 200, "ready"),
         ("/metrics", None, 401, "authorization: Bearer"),
         ("/metrics", Some("mk_x"), 401, "invalid API key"),
-        ("/metrics", Some(tenant_viewer_key.as_str()), 403, "`meridian grant create service:billing viewer cluster`"),
+        (
+            "/metrics",
+            Some(tenant_viewer_key.as_str()),
+            403,
+            "`meridian grant create service:billing viewer cluster`",
+        ),
         ("/metrics", Some(cluster_viewer_key.as_str()), 200, "meridian_published_events"),
         ("/raft", None, 401, ""),
         ("/raft", Some(cluster_viewer_key.as_str()), 200, ""),

@@ -155,7 +155,10 @@ async fn rejects_stale_partition_count_unless_duplicate() {
     let first_result = node.publish_batch(batch(0, 2)).await.unwrap();
     increase_partitions(&node, "a", 8).await;
     let retry_result = node.publish_batch(batch(0, 2)).await.unwrap();
-    assert_eq!((retry_result.first.unwrap().offset, retry_result.duplicate), (first_result.first.unwrap().offset, true));
+    assert_eq!(
+        (retry_result.first.unwrap().offset, retry_result.duplicate),
+        (first_result.first.unwrap().offset, true)
+    );
     for sequence in [1, 2] {
         let error = assert_reason(
             node.publish_batch(batch(sequence, 2)).await,
@@ -189,7 +192,8 @@ async fn increase_and_publish(node: &TestNode, step: usize, count: u32) {
     // Sleep so that timestamps differ, because events in different lanes are ordered only by the clock.
     tokio::time::sleep(Duration::from_millis(5)).await;
     for round in step * PUBLISHES_PER_PARTITION_COUNT..(step + 1) * PUBLISHES_PER_PARTITION_COUNT {
-        let events = (0..KEY_COUNT).map(|key| keyed_event(&format!("key{key}"), &round.to_string())).collect();
+        let events =
+            (0..KEY_COUNT).map(|key| keyed_event(&format!("key{key}"), &round.to_string())).collect();
         node.publish(publish_request("a", events)).await.unwrap();
     }
 }
@@ -201,7 +205,13 @@ struct KeyOrderChecker(BTreeMap<Option<Bytes>, usize>);
 impl KeyOrderChecker {
     fn check(&mut self, event: &ConsumedEvent) {
         let next_value = self.0.entry(event.key.clone()).or_default();
-        assert_eq!(event.value, Some(Bytes::from(next_value.to_string())), "{:?} in {}", event.key, event.lane);
+        assert_eq!(
+            event.value,
+            Some(Bytes::from(next_value.to_string())),
+            "{:?} in {}",
+            event.key,
+            event.lane
+        );
         *next_value += 1;
     }
 }

@@ -11,8 +11,8 @@ use serde_json::json;
 use tonic::{Request, Response, Status};
 
 use crate::access::{
-    client_with_key, create_service_account, grant, http_get, owner_admin, read_owner_key, start_with_auth, with_api_key,
-    stream_settings,
+    client_with_key, create_service_account, grant, http_get, owner_admin, read_owner_key, start_with_auth,
+    stream_settings, with_api_key,
 };
 use crate::support::*;
 
@@ -68,7 +68,8 @@ impl OwnerClient<'_> {
 }
 
 fn find_event<'a>(events: &'a [AuditEvent], call: &str, stage: AuditStage) -> &'a AuditEvent {
-    let matching_event = events.iter().find(|event| event.call.as_deref() == Some(call) && event.stage == stage);
+    let matching_event =
+        events.iter().find(|event| event.call.as_deref() == Some(call) && event.stage == stage);
     matching_event.unwrap_or_else(|| panic!("no {call} {stage:?} in {events:#?}"))
 }
 
@@ -120,7 +121,8 @@ async fn records_every_change_before_and_after() {
     let _ = owner.call("AccessService/DeleteTenant", v1::DeleteTenantRequest { name: "shop".into() }).await;
     let trim_request = v1::TrimStreamRequest { stream: orders(), ..Default::default() };
     let _ = owner.call("StreamService/TrimStream", trim_request).await;
-    let settle_request = v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 77, ..Default::default() };
+    let settle_request =
+        v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 77, ..Default::default() };
     let _ = owner.call("StreamService/SettleDeletion", settle_request).await;
     let (stream, group) = (orders(), "billing".to_owned());
     let create_request =
@@ -129,19 +131,23 @@ async fn records_every_change_before_and_after() {
     let update_request =
         v1::UpdateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
     let _ = owner.call("GroupService/UpdateGroup", update_request).await;
-    let reset_request = v1::ResetGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
+    let reset_request =
+        v1::ResetGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
     let _ = owner.call("GroupService/ResetGroup", reset_request).await;
     let delete_request = v1::DeleteGroupRequest { stream: stream.clone(), group: group.clone() };
     let _ = owner.call("GroupService/DeleteGroup", delete_request).await;
-    let put_request = v1::PutQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
+    let put_request =
+        v1::PutQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
     let _ = owner.call("QueueService/PutQueue", put_request).await;
     let _ =
         owner.call("QueueService/PutShareGroupSettings", v1::PutShareGroupSettingsRequest::default()).await;
-    let restore_queue_request = v1::RestoreQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
+    let restore_queue_request =
+        v1::RestoreQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
     let _ = owner.call("BackupService/RestoreQueue", restore_queue_request).await;
     let restore_numbers_request = v1::RestoreInvoiceNumbersRequest::default();
     let _ = owner.call("BackupService/RestoreInvoiceNumbers", restore_numbers_request).await;
-    let redrive_request = v1::RedriveRequest { stream, group, max_events: 1, ..v1::RedriveRequest::default() };
+    let redrive_request =
+        v1::RedriveRequest { stream, group, max_events: 1, ..v1::RedriveRequest::default() };
     let _ = owner.call("QueueService/Redrive", redrive_request).await;
     let _ = owner.call("ClusterService/AddNode", v1::AddNodeRequest { node: 2, ..Default::default() }).await;
     let _ = owner.call("ClusterService/DrainNode", v1::DrainNodeRequest { node: 9, undo: true }).await;
@@ -188,16 +194,26 @@ async fn records_every_change_before_and_after() {
     );
     assert_eq!(requested_event.api_key.as_ref(), Some(&key.parse::<ApiKey>().unwrap().id().to_string()));
     assert!(requested_event.from.as_ref().unwrap().starts_with("127.0.0.1:"), "{requested_event:?}");
-    assert_eq!((requested_event.request_id.as_deref(), &requested_event.outcome), (Some("from-my-gateway/7"), &None));
-    let normalised =
-        AuditEvent { stage: AuditStage::Requested, time_ms: requested_event.time_ms, outcome: None, ..completed_event.clone() };
+    assert_eq!(
+        (requested_event.request_id.as_deref(), &requested_event.outcome),
+        (Some("from-my-gateway/7"), &None)
+    );
+    let normalised = AuditEvent {
+        stage: AuditStage::Requested,
+        time_ms: requested_event.time_ms,
+        outcome: None,
+        ..completed_event.clone()
+    };
     assert_eq!((normalised, completed_event.outcome.as_deref()), (requested_event.clone(), Some("OK")));
 
     let update = find_event(&events, "StreamService.UpdateStream", AuditStage::Completed);
     assert_eq!(update.outcome.as_deref(), Some("VERSION_CONFLICT"));
     assert_eq!(update.request_id.as_deref(), api_error(error).request_id(), "the caller got it too");
     let first_event = &events[0];
-    assert_eq!((first_event.principal.as_deref(), first_event.on.as_deref()), (Some("node:1"), Some("user:owner")));
+    assert_eq!(
+        (first_event.principal.as_deref(), first_event.on.as_deref()),
+        (Some("node:1"), Some("user:owner"))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -309,10 +325,13 @@ async fn records_and_aggregates_rejections() {
     let delete_request =
         || v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
     for _ in 0..REJECTED_ATTEMPTS {
-        for (key, reason) in [(&ungranted_key, Reason::PermissionDenied), (&forged_key, Reason::Unauthenticated)]
+        for (key, reason) in
+            [(&ungranted_key, Reason::PermissionDenied), (&forged_key, Reason::Unauthenticated)]
         {
             let error = api_error(
-                call(&node, "StreamService/DeleteStream", with_api_key(delete_request(), key)).await.unwrap_err(),
+                call(&node, "StreamService/DeleteStream", with_api_key(delete_request(), key))
+                    .await
+                    .unwrap_err(),
             );
             assert!(error.reason == reason && error.request_id().is_some(), "{error:?}");
         }
@@ -378,7 +397,9 @@ async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
     let large_request = publish_request("busy", vec![value_event(&"x".repeat(100_000))]);
     let mut events = node.events();
     let blocked_publish =
-        tokio::spawn(async move { events.publish(with_api_key(large_request, &writer_key)).await.map(|_| ()) });
+        tokio::spawn(
+            async move { events.publish(with_api_key(large_request, &writer_key)).await.map(|_| ()) },
+        );
     wait_until("it is under way", async || node.metric("meridian_request_bytes_in_hand").await > 0).await;
 
     owner.create_stream("repaired", stream_settings(1)).await.unwrap();

@@ -10,7 +10,9 @@ use meridian_wire::v1::get_invoice_request::Format;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::Request;
 
-use crate::access::{create_service_account, grant, owner_admin, read_owner_key, with_api_key, stream_settings};
+use crate::access::{
+    create_service_account, grant, owner_admin, read_owner_key, stream_settings, with_api_key,
+};
 use crate::support::*;
 
 /// Charges one cent per published byte.
@@ -160,15 +162,21 @@ async fn seals_verifies_and_credits_invoice() {
     let status = &rpc!(caller, list_budgets, ListBudgetsRequest {}).unwrap().budgets[0];
     assert_eq!((cents(&status.spent), status.reached), (bytes, 100));
     let budget_metric = "meridian_budget_reached_ratio{organisation=\"acme\",budget=\"all\"} 1";
-    wait_until("the clerk shows the budget", async || node.admin_request("GET", "/metrics").await.contains(budget_metric))
-        .await;
+    wait_until("the clerk shows the budget", async || {
+        node.admin_request("GET", "/metrics").await.contains(budget_metric)
+    })
+    .await;
     assert_eq!(node.metric("meridian_usage_unpriced_organisations").await, 0);
 
     let delete_result = rpc!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into() });
     assert_reason(delete_result, Reason::MonthOpen, "cost that is not billed");
     let open_month_result = rpc!(caller, seal_invoices, SealInvoicesRequest { month: month.clone() });
-    assert_eq!(assert_reason(open_month_result, Reason::MonthOpen, "the present month").metadata["region"], "us");
-    let draft_check_result = rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: current_invoice("acme") });
+    assert_eq!(
+        assert_reason(open_month_result, Reason::MonthOpen, "the present month").metadata["region"],
+        "us"
+    );
+    let draft_check_result =
+        rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: current_invoice("acme") });
     assert_reason(draft_check_result, Reason::MonthOpen, "a draft");
 
     let summary = caller.seal_early(&month, "").await.unwrap().sealed.remove(0);
@@ -191,7 +199,8 @@ async fn seals_verifies_and_credits_invoice() {
     let sealed_invoice = invoice_response.invoice.unwrap();
     assert_eq!((&sealed_invoice.digest, cents(&sealed_invoice.total)), (&summary.digest, bytes));
 
-    let check_response = rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: invoice.clone() }).unwrap();
+    let check_response =
+        rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: invoice.clone() }).unwrap();
     assert_eq!((check_response.differences, check_response.replayed_digest), (vec![], summary.digest));
     let line = sealed_invoice.lines.iter().find(|line| line.meter == "ingress").unwrap().number;
     let line_frames =
@@ -367,7 +376,8 @@ async fn owners_and_viewers_see_only_own_billing() {
     // Another organisation's data gives the same error as data that does not exist.
     let assert_denied =
         |result: Result<(), ApiError>| assert_reason(result, Reason::PermissionDenied, "another's").message;
-    let get_error = async |invoice| assert_denied(rpc!(boss, get_invoice, GetInvoiceRequest { invoice }).map(drop));
+    let get_error =
+        async |invoice| assert_denied(rpc!(boss, get_invoice, GetInvoiceRequest { invoice }).map(drop));
     assert_eq!(
         get_error(invoice_by_number("INV-000002")).await,
         get_error(invoice_by_number("INV-000009")).await
@@ -511,7 +521,9 @@ async fn rejects_invalid_billing_requests_with_reason() {
 
     let padded_card = |bytes: usize| format!("{RATE_CARD}{}", "#".repeat(bytes - RATE_CARD.len()));
     caller.put_rate_card("long", &padded_card(64 * 1024)).await.unwrap();
-    for text in [padded_card(64 * 1024 + 1), RATE_CARD.replace("currency", "# currency"), "no card".to_owned()] {
+    for text in
+        [padded_card(64 * 1024 + 1), RATE_CARD.replace("currency", "# currency"), "no card".to_owned()]
+    {
         assert_reason(caller.put_rate_card("bad", &text).await, BadRateCard, "a card");
     }
     let card_for_region = |region: &str| format!("{RATE_CARD}region = \"{region}\"");

@@ -29,7 +29,11 @@ struct TestCluster {
 
 impl TestCluster {
     fn new(founder_count: usize) -> Self {
-        Self { uuid: uuid::Uuid::new_v4(), founder_count, ports: meridian_node::ports::reserve_free(9).unwrap() }
+        Self {
+            uuid: uuid::Uuid::new_v4(),
+            founder_count,
+            ports: meridian_node::ports::reserve_free(9).unwrap(),
+        }
     }
 
     /// The client, peer and admin addresses of slot 1, 2 or 3.
@@ -186,7 +190,10 @@ async fn second_bootstrap_rejects_old_clients_and_stops_on_contact() {
     assert!(error.contains("split brain: node 2 belongs to an earlier cluster"), "{error}");
     added_node.stop().await;
     wiped_founder.start();
-    assert!(matches!(wiped_founder.wait_for_exit().await, Err(ServeError::DataDir(DataDirError::Superseded { .. }))));
+    assert!(matches!(
+        wiped_founder.wait_for_exit().await,
+        Err(ServeError::DataDir(DataDirError::Superseded { .. }))
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -59,7 +59,8 @@ impl TestCertificates {
 
     /// Replaces the client CAs that the node trusts.
     fn set_trusted_cas(&self, authorities: &[&Authority]) {
-        let pem: String = authorities.iter().map(|authority| authority.certificate_and_key().certificate).collect();
+        let pem: String =
+            authorities.iter().map(|authority| authority.certificate_and_key().certificate).collect();
         fs::write(self.file("clients.ca"), pem).unwrap();
     }
 
@@ -117,7 +118,8 @@ async fn certificate_identifies_caller_unless_key_is_sent() {
     let node = TestNode::start_with(|config| certificates.configure(config)).await;
     let owner = owner_admin(&node);
     let issue = |subject: Subject| certificates.authority.issue(&subject, Validity::lasting(HOUR)).unwrap();
-    let billing_channel = tls_channel(&certificates.client_tls(Some(&issue(Subject::Service("billing".into())))), &node);
+    let billing_channel =
+        tls_channel(&certificates.client_tls(Some(&issue(Subject::Service("billing".into())))), &node);
 
     let error = api_error(who_am_i(&billing_channel, None).await.unwrap_err());
     assert_eq!(error.reason, Reason::Unauthenticated);
@@ -127,7 +129,8 @@ async fn certificate_identifies_caller_unless_key_is_sent() {
     assert_eq!((identity.principal.as_str(), identity.api_key_id.as_str()), ("service:billing", ""));
     assert!(identity.certificate_expires_at_ms > 0 && identity.tenant == "default", "{identity:?}");
 
-    let user_channel = tls_channel(&certificates.client_tls(Some(&issue(Subject::User("ada@example.com".into())))), &node);
+    let user_channel =
+        tls_channel(&certificates.client_tls(Some(&issue(Subject::User("ada@example.com".into())))), &node);
     assert_eq!(who_am_i(&user_channel, None).await.unwrap().principal, "user:ada@example.com");
     let identity = who_am_i(&user_channel, Some(&key)).await.unwrap();
     assert_eq!((identity.principal.as_str(), identity.certificate_expires_at_ms), ("service:billing", 0));
@@ -135,7 +138,10 @@ async fn certificate_identifies_caller_unless_key_is_sent() {
     assert_eq!(forged_key_error.reason, Reason::Unauthenticated, "who shows a key means it");
 
     let anonymous_channel = tls_channel(&certificates.client_tls(None), &node);
-    assert_eq!(api_error(who_am_i(&anonymous_channel, None).await.unwrap_err()).reason, Reason::Unauthenticated);
+    assert_eq!(
+        api_error(who_am_i(&anonymous_channel, None).await.unwrap_err()).reason,
+        Reason::Unauthenticated
+    );
     assert_eq!(who_am_i(&anonymous_channel, Some(&key)).await.unwrap().principal, "service:billing");
     let name = meridian_tls::NodeName { cluster: node.config.cluster.uuid, node: node.config.node.id };
     let node_channel = tls_channel(&certificates.client_tls(Some(&issue(Subject::Node(name)))), &node);
@@ -177,7 +183,8 @@ async fn disconnects_and_rejects_untrusted_certificates() {
 
         let start = match case {
             "expired" => {
-                let names = CertificateNames::from_file(&write_certificate(&certificates, &certificate)).unwrap();
+                let names =
+                    CertificateNames::from_file(&write_certificate(&certificates, &certificate)).unwrap();
                 tokio::time::sleep(names.not_after.duration_since(SystemTime::now()).unwrap()).await;
                 Instant::now()
             }
@@ -190,7 +197,8 @@ async fn disconnects_and_rejects_untrusted_certificates() {
                 Instant::now()
             }
         };
-        let stream_end = async { tokio::join!(wait_for_error(idle_responses), wait_for_error(busy_responses)) };
+        let stream_end =
+            async { tokio::join!(wait_for_error(idle_responses), wait_for_error(busy_responses)) };
         tokio::time::timeout(TEST_TIMEOUT, stream_end).await.expect("they end");
         assert!(start.elapsed() < REVOCATION_TIMEOUT, "{case}: {:?}", start.elapsed());
         for channel in [channel, tls_channel(&tls, &node)] {
@@ -247,7 +255,10 @@ async fn clients_survive_connection_renewal() {
             }
         }
     }
-    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, stream_end).await.unwrap().unwrap(), Reason::ConnectionAged);
+    assert_eq!(
+        tokio::time::timeout(TEST_TIMEOUT, stream_end).await.unwrap().unwrap(),
+        Reason::ConnectionAged
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -223,7 +223,8 @@ async fn rejects_cross_site_calls_without_auth() {
     let session =
         json!({ "login": "none", "principal": null, "expires_at_ms": null, "environment": environment });
     assert_eq!(browser.session().await, session);
-    let created: v1::CreateStreamResponse = browser.call(CREATE_STREAM_PATH, &create_request("own")).await.unwrap();
+    let created: v1::CreateStreamResponse =
+        browser.call(CREATE_STREAM_PATH, &create_request("own")).await.unwrap();
     assert!(created.created);
     // Calls through a proxy are allowed if its host is configured, or if the browser marks them as same-origin.
     let proxied_browser =
@@ -259,7 +260,8 @@ async fn rejects_cross_site_calls_without_auth() {
     }
     let foreign_host_response = browser.with_header(HOST, "evil.example").get("/").await;
     assert!(
-        foreign_host_response.0 == StatusCode::FORBIDDEN && foreign_host_response.2.starts_with(b"authentication is disabled on this node"),
+        foreign_host_response.0 == StatusCode::FORBIDDEN
+            && foreign_host_response.2.starts_with(b"authentication is disabled on this node"),
         "{foreign_host_response:?}"
     );
     let list_request = v1::ListStreamsRequest::default();
@@ -293,7 +295,8 @@ async fn session_has_key_permissions_and_ends_on_revocation() {
     assert!(anonymous.log_in("mk_x").await.err().unwrap().contains("invalid API key"));
     let forged_key = ApiKey::new(key.parse::<ApiKey>().unwrap().id(), [7; 32]).reveal();
     assert!(anonymous.log_in(&forged_key).await.err().unwrap().contains("is not recognised"));
-    let plaintext_browser = anonymous.with_header(HOST, "eu-1.example").with_header(ORIGIN, "http://eu-1.example");
+    let plaintext_browser =
+        anonymous.with_header(HOST, "eu-1.example").with_header(ORIGIN, "http://eu-1.example");
     assert!(
         plaintext_browser.log_in(&key).await.err().unwrap().contains("tls.admin_cert"),
         "the browser would not keep it"
@@ -311,7 +314,8 @@ async fn session_has_key_permissions_and_ends_on_revocation() {
     let delete_request =
         v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
     let delete_path = "/meridian.v1.StreamService/DeleteStream";
-    let denied_status = billing.call::<v1::DeleteStreamResponse>(delete_path, &delete_request).await.unwrap_err();
+    let denied_status =
+        billing.call::<v1::DeleteStreamResponse>(delete_path, &delete_request).await.unwrap_err();
     assert_eq!(denied_status.code(), Code::PermissionDenied);
 
     // A cross-site request is rejected even if the browser attaches the cookie.
@@ -366,7 +370,11 @@ async fn exposed_console_serves_pages_and_requires_login() {
     assert_eq!(owner.who_am_i().await, Ok("user:owner".into()));
     let (_, cookie) = owner.headers.iter().find(|(name, _)| name == COOKIE).unwrap();
     let unprefixed_cookie_browser = owner.with_header(COOKIE, cookie.replace("__Host-", ""));
-    assert_eq!(unprefixed_cookie_browser.who_am_i().await, Err(Code::Unauthenticated), "any page of the domain could set that");
+    assert_eq!(
+        unprefixed_cookie_browser.who_am_i().await,
+        Err(Code::Unauthenticated),
+        "any page of the domain could set that"
+    );
     assert_eq!(owner.get("/metrics").await.0, StatusCode::UNAUTHORIZED, "a scraper shows its key");
 }
 
@@ -398,7 +406,8 @@ async fn slow_browser_gets_backpressure_and_all_events() {
     wait_until("it stands still", async || {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let delivered_events = node.metric("meridian_delivered_events_total").await;
-        std::mem::replace(&mut previous_delivered, delivered_events) == delivered_events && delivered_events > 0
+        std::mem::replace(&mut previous_delivered, delivered_events) == delivered_events
+            && delivered_events > 0
     })
     .await;
     assert!(

@@ -20,8 +20,10 @@ fn group_client(node: &TestNode) -> GroupServiceClient<Channel> {
 async fn create_group(node: &TestNode, stream: &str, scope: v1::GroupScope) {
     let (stream, scope) = (Some(stream_ref(stream)), scope.into());
     let request = v1::CreateGroupRequest { stream, group: GROUP.into(), scope, ..Default::default() };
-    wait_until("the group is created", async || group_client(node).create_group(request.clone()).await.is_ok())
-        .await;
+    wait_until("the group is created", async || {
+        group_client(node).create_group(request.clone()).await.is_ok()
+    })
+    .await;
 }
 
 /// Sets the group's deletion protection, and returns whether it changed.

@@ -140,8 +140,12 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
     assert_eq!(stored_events, acked_positions.len() as u64, "what was taken was answered");
     for partition in 0..2 {
         let end = node.end_offset("a", partition).await;
-        let last_acked_offset = acked_positions.iter().filter(|(p, _)| *p == partition).map(|(_, offset)| *offset).max();
-        assert!(end > last_acked_offset.unwrap(), "partition {partition} ends at {end}, {last_acked_offset:?} was acknowledged");
+        let last_acked_offset =
+            acked_positions.iter().filter(|(p, _)| *p == partition).map(|(_, offset)| *offset).max();
+        assert!(
+            end > last_acked_offset.unwrap(),
+            "partition {partition} ends at {end}, {last_acked_offset:?} was acknowledged"
+        );
         let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
         let lanes = node.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
         let lane = lanes.iter().find(|lane| lane.lane.unwrap().partition == partition).unwrap();

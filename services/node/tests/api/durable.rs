@@ -49,7 +49,8 @@ async fn publish_waits_for_requested_regions() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     us.create_stream("a", 1).await;
-    let two_region_position = first_position(&us.publish(durable_publish("a", LONG_DEADLINE_MS)).await.unwrap());
+    let two_region_position =
+        first_position(&us.publish(durable_publish("a", LONG_DEADLINE_MS)).await.unwrap());
     assert_eq!(storage_regions(&two_region_position), (vec!["us", "eu"], 0));
     let batch = |deadline_ms| v1::PublishBatchesRequest {
         durability: two_region_durability(),
@@ -61,7 +62,8 @@ async fn publish_waits_for_requested_regions() {
         (vec!["us", "eu"], 0)
     );
 
-    let default_publish = first_position(&us.publish(publish_request("a", vec![value_event("z")])).await.unwrap());
+    let default_publish =
+        first_position(&us.publish(publish_request("a", vec![value_event("z")])).await.unwrap());
     let durable_position = await_durable(&us, &default_publish, LONG_DEADLINE_MS).await.unwrap();
     assert_eq!(
         (storage_regions(&durable_position), durable_position.offset, durable_position.hlc),
@@ -73,16 +75,26 @@ async fn publish_waits_for_requested_regions() {
         "{wrong_region_error}"
     );
     let unknown_offset_error =
-        await_durable(&us, &v1::Position { offset: 99, ..default_publish }, SHORT_DEADLINE_MS).await.unwrap_err();
+        await_durable(&us, &v1::Position { offset: 99, ..default_publish }, SHORT_DEADLINE_MS)
+            .await
+            .unwrap_err();
     assert_eq!(unknown_offset_error.reason, InvalidArgument, "{unknown_offset_error}");
 
     eu.request_stop();
     eu.wait_stopped().await;
-    let timed_out_position = first_position(&us.publish(durable_publish("a", SHORT_DEADLINE_MS)).await.unwrap());
-    assert_eq!((storage_regions(&timed_out_position), timed_out_position.offset), ((vec!["us"], 1), 3), "stored, and never taken back");
+    let timed_out_position =
+        first_position(&us.publish(durable_publish("a", SHORT_DEADLINE_MS)).await.unwrap());
+    assert_eq!(
+        (storage_regions(&timed_out_position), timed_out_position.offset),
+        ((vec!["us"], 1), 3),
+        "stored, and never taken back"
+    );
     let published = us.publish_batch(batch(SHORT_DEADLINE_MS)).await.unwrap();
     assert_eq!((storage_regions(&published.first.unwrap()), published.duplicate), ((vec!["us"], 1), false));
-    assert_eq!(storage_regions(&await_durable(&us, &timed_out_position, SHORT_DEADLINE_MS).await.unwrap()), (vec!["us"], 1));
+    assert_eq!(
+        storage_regions(&await_durable(&us, &timed_out_position, SHORT_DEADLINE_MS).await.unwrap()),
+        (vec!["us"], 1)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,6 +110,7 @@ async fn stream_min_regions_overrides_publisher() {
     let default_publish = nodes[0].publish(publish_request("a", vec![value_event("x")])).await.unwrap();
     assert_eq!(storage_regions(&first_position(&default_publish)), (vec!["us", "eu"], 0));
     let three_region_settings = v1::StreamSettings { min_regions: 3, ..settings };
-    let error = api_error(nodes[0].streams().create_stream(create("b", &three_region_settings)).await.unwrap_err());
+    let error =
+        api_error(nodes[0].streams().create_stream(create("b", &three_region_settings)).await.unwrap_err());
     assert!(error.message.contains("number of regions (us, eu)"), "{error}");
 }

@@ -85,7 +85,8 @@ async fn unfinished_publish_releases_its_budget() {
     let node = start_small_node().await;
     node.create_stream(STREAM, 1).await;
     let publish = publish_request(STREAM, vec![value_event(&"x".repeat(MIB - 1000))]);
-    let responses = futures::future::join_all((0..8).map(|_| raw_call(&node, "Publish", [encode_grpc_frame(&publish)])));
+    let responses =
+        futures::future::join_all((0..8).map(|_| raw_call(&node, "Publish", [encode_grpc_frame(&publish)])));
     let all_received = wait_until("all have come", async || {
         node.metric(REQUEST_BYTES_METRIC).await > 8 * (MIB as u64 - 1000)
     });
@@ -151,7 +152,11 @@ async fn idle_streams_release_large_buffers() {
     }
     let growth_bytes = resident_bytes().saturating_sub(resident_bytes_before) as usize;
     let peak_message_bytes = STREAM_PAIRS * (BATCH_BYTES + 7 * MIB);
-    assert!(growth_bytes < peak_message_bytes / 3, "{} MiB more for {STREAM_PAIRS} idle pairs of streams", growth_bytes / MIB);
+    assert!(
+        growth_bytes < peak_message_bytes / 3,
+        "{} MiB more for {STREAM_PAIRS} idle pairs of streams",
+        growth_bytes / MIB
+    );
     wait_until("no room is theirs", async || node.metric(REQUEST_BYTES_METRIC).await == 0).await;
 }
 
@@ -164,7 +169,8 @@ async fn accepts_many_small_batches_on_one_connection() {
     node.create_stream(STREAM, 1).await;
     // The large write blocks the stalled writer thread, and small writes queue behind it.
     let large_value = "x".repeat(100_000);
-    let batches = [batch_of(&[&large_value], None)].into_iter().chain(vec![batch_of(&["x"], None); BATCH_COUNT]);
+    let batches =
+        [batch_of(&[&large_value], None)].into_iter().chain(vec![batch_of(&["x"], None); BATCH_COUNT]);
     let stall = node.disk_staller.stall();
     let parts = batches.map(|batch| encode_grpc_frame(&batch_request(STREAM, 0, batch)));
     let mut responses = raw_call(&node, "PublishBatches", parts).await;
@@ -202,7 +208,8 @@ async fn full_budget_blocks_only_publishers() {
     let mut length_prefix = vec![0];
     length_prefix.extend_from_slice(&(8 * MIB as u32 - 64 * 1024).to_be_bytes());
     let length_prefix = Bytes::from(length_prefix);
-    let blocking_publishes = futures::future::join_all((0..2).map(|_| raw_call(&node, "Publish", [length_prefix.clone()])));
+    let blocking_publishes =
+        futures::future::join_all((0..2).map(|_| raw_call(&node, "Publish", [length_prefix.clone()])));
     let other_calls = async {
         wait_until("all room is taken", async || node.metric(REQUEST_BYTES_METRIC).await == 16 << 20).await;
         requests

@@ -137,7 +137,8 @@ async fn both_nodes_report_unreachable_address() {
         };
         assert_eq!(unreached.address, nodes[node].config.cluster.nodes[checked_node].client);
         assert!(unreached.why.contains("refused"), "{}", unreached.why);
-        let metric = format!("meridian_unreached_addresses{{node=\"{}\",listener=\"client\"}}", checked_node + 1);
+        let metric =
+            format!("meridian_unreached_addresses{{node=\"{}\",listener=\"client\"}}", checked_node + 1);
         assert_eq!(nodes[node].metric(&metric).await, 1);
     }
 }

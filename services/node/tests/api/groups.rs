@@ -128,12 +128,20 @@ async fn late_heartbeat_does_not_rejoin_member() {
     heartbeat(&node, leave_request).await.unwrap();
     delete_group(&node).await.unwrap();
     assert_reason(delete_group(&node).await, GroupNotFound, "it is gone");
-    assert_reason(heartbeat(&node, late_heartbeat).await, InvalidArgument, "nor does it make the group again");
+    assert_reason(
+        heartbeat(&node, late_heartbeat).await,
+        InvalidArgument,
+        "nor does it make the group again",
+    );
     wait_for_groups(&node, &[]).await;
 
     let recreated_response = heartbeat(&node, join_request("n")).await.unwrap();
     let start = Cursor::start(StreamId(stream));
-    assert_eq!(Cursor::from_bytes(&recreated_response.cursor).unwrap(), start, "a recreated group starts over");
+    assert_eq!(
+        Cursor::from_bytes(&recreated_response.cursor).unwrap(),
+        start,
+        "a recreated group starts over"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -223,7 +231,8 @@ async fn commit_stores_note_and_may_rewind() {
         group.committed.into_iter().map(row).collect::<Vec<_>>()
     };
     assert!(committed_lanes().await.is_empty());
-    let expected = |next_offset: u64, note: &str| [(v1::Lane::from(lane), next_offset, note.to_owned(), true)];
+    let expected =
+        |next_offset: u64, note: &str| [(v1::Lane::from(lane), next_offset, note.to_owned(), true)];
     send_commit(commit_with_note(7, "seven")).await.unwrap();
     assert_eq!(committed_lanes().await, expected(7, "seven"));
     send_commit(commit_with_note(0, "again")).await.unwrap();
@@ -236,7 +245,9 @@ async fn commit_stores_note_and_may_rewind() {
         "the group has a member"
     );
     assert_eq!(committed_lanes().await, expected(0, "again"));
-    heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &join_response) }).await.unwrap();
+    heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &join_response) })
+        .await
+        .unwrap();
     assert_eq!(send_commit(memberless_commit()).await.unwrap().into_inner().lost, [0; 0]);
     assert_eq!(committed_lanes().await, expected(3, ""));
 }
@@ -247,7 +258,9 @@ async fn group_survives_partition_increase_and_resets_on_recreation() {
     let old_stream_id = node.create_stream("a", 2).await.id;
     let join_response = heartbeat(&node, join_request("m")).await.unwrap();
     assert_eq!(
-        commit(&node, "m", &held_partitions(&join_response), &cursor_after_first(old_stream_id, 1)).await.unwrap(),
+        commit(&node, "m", &held_partitions(&join_response), &cursor_after_first(old_stream_id, 1))
+            .await
+            .unwrap(),
         [0; 0]
     );
     increase_partitions(&node, "a", 5).await;
@@ -264,11 +277,17 @@ async fn group_survives_partition_increase_and_resets_on_recreation() {
         "deleted, and not made again",
     );
     let new_stream_id = node.create_stream("a", 1).await.id;
-    let lost_partitions = commit(&node, "m", &held_partitions(&increased_response), &cursor_after_first(old_stream_id, 1)).await.unwrap();
+    let lost_partitions =
+        commit(&node, "m", &held_partitions(&increased_response), &cursor_after_first(old_stream_id, 1))
+            .await
+            .unwrap();
     assert_eq!(lost_partitions, [0, 1, 2, 3, 4], "the member has not been notified yet");
     let recreated_response = heartbeat(&node, next_heartbeat("m", &increased_response)).await.unwrap();
     assert_eq!((recreated_response.stream_id, recreated_response.partitions.len()), (new_stream_id, 1));
-    assert_eq!(Cursor::from_bytes(&recreated_response.cursor).unwrap(), Cursor::start(StreamId(new_stream_id)));
+    assert_eq!(
+        Cursor::from_bytes(&recreated_response.cursor).unwrap(),
+        Cursor::start(StreamId(new_stream_id))
+    );
     wait_for_groups(&node, &["billing us 1"]).await;
 }
 
@@ -283,7 +302,11 @@ async fn global_group_created_by_member_spans_regions() {
         scope: v1::GroupScope::Global.into(),
         ..join_request(member)
     };
-    assert_reason(heartbeat(&us, global_request(GROUP, "m")).await, GroupExists, "both would handle all events");
+    assert_reason(
+        heartbeat(&us, global_request(GROUP, "m")).await,
+        GroupExists,
+        "both would handle all events",
+    );
 
     let join_response = heartbeat(&us, global_request("mails", "m")).await.unwrap();
     assert_eq!(join_response.partitions.len(), 2);
@@ -360,7 +383,11 @@ async fn set_scope(node: &TestNode, scope: v1::GroupScope) -> Result<bool, ApiEr
     let mut request =
         v1::UpdateGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
     request.set_scope(scope);
-    group_client(node).update_group(request).await.map(|response| response.into_inner().changed).map_err(api_error)
+    group_client(node)
+        .update_group(request)
+        .await
+        .map(|response| response.into_inner().changed)
+        .map_err(api_error)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -379,7 +406,8 @@ async fn promoted_group_fails_over_without_skipping() {
     // `us`.
     let create =
         v1::CreateGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
-    wait_until("eu has its own group", async || group_client(&eu).create_group(create.clone()).await.is_ok()).await;
+    wait_until("eu has its own group", async || group_client(&eu).create_group(create.clone()).await.is_ok())
+        .await;
     reset_group(&eu, GROUP, From::Earliest(v1::Earliest {})).await.unwrap();
     assert_reason(set_scope(&us, v1::GroupScope::Global).await, GroupExists, "both would handle all events");
     delete_group(&eu).await.unwrap();
@@ -388,7 +416,11 @@ async fn promoted_group_fails_over_without_skipping() {
     assert!(!set_scope(&us, v1::GroupScope::Global).await.unwrap());
     assert_reason(set_scope(&us, v1::GroupScope::Region).await, InvalidArgument, "there is no way back");
     let promoted_response = heartbeat(&us, next_heartbeat("m", &join_response)).await.unwrap();
-    assert_eq!(held_partitions(&promoted_response), held_partitions(&join_response), "the member keeps its partitions");
+    assert_eq!(
+        held_partitions(&promoted_response),
+        held_partitions(&join_response),
+        "the member keeps its partitions"
+    );
     let from_the_end = || v1::HeartbeatRequest {
         start: Some(v1::GroupStart { from: Some(From::Latest(v1::Latest {})) }),
         ..join_request("n")
@@ -489,7 +521,11 @@ async fn groups_and_queues_keep_their_settings_when_their_stream_is_recreated() 
     heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &rejoined) }).await.unwrap();
     delete_group(&node).await.unwrap();
     heartbeat(&node, join_request("n")).await.unwrap();
-    assert_eq!(describe_group(&node, GROUP).await.scope(), v1::GroupScope::Region, "it was deleted on purpose");
+    assert_eq!(
+        describe_group(&node, GROUP).await.scope(),
+        v1::GroupScope::Region,
+        "it was deleted on purpose"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -511,7 +547,10 @@ async fn resets_to_time_or_cursor_and_reports_lag() {
     assert!(full_lag.events == 3 && full_lag.bytes > 0 && full_lag.oldest_ms >= 20, "{full_lag:?}");
     reset_group(&node, GROUP, From::TimeMs(between_publishes_ms)).await.unwrap();
     let last_event_lag = lag().await;
-    assert!(last_event_lag.events == 1 && (1..full_lag.bytes).contains(&last_event_lag.bytes), "{last_event_lag:?}");
+    assert!(
+        last_event_lag.events == 1 && (1..full_lag.bytes).contains(&last_event_lag.bytes),
+        "{last_event_lag:?}"
+    );
     reset_group(&node, GROUP, From::Cursor(cursor_after_first(stream, 1).to_bytes().into())).await.unwrap();
     assert_eq!(lag().await.events, 2);
     reset_group(&node, GROUP, From::Latest(v1::Latest {})).await.unwrap();
@@ -543,11 +582,13 @@ async fn group_grant_allows_only_that_group() {
     let node = access::start_with_auth().await;
     let owner = access::owner_admin(&node);
     owner.create_stream("a", access::stream_settings(1)).await.unwrap();
-    let publisher =
-        access::client_with_key(&node, &access::read_owner_key(&node)).publisher("a", Default::default()).await;
+    let publisher = access::client_with_key(&node, &access::read_owner_key(&node))
+        .publisher("a", Default::default())
+        .await;
     publisher.unwrap().send(Event::new("x")).await.unwrap().await.unwrap();
     let roles = [("consumer", "default/a@billing"), ("consumer", "default/a@mails")];
-    let client = access::client_with_key(&node, &access::create_service_account(&owner, "billing", &roles).await);
+    let client =
+        access::client_with_key(&node, &access::create_service_account(&owner, "billing", &roles).await);
 
     let mut member = client.group_consumer("a", GROUP, GroupOptions::default()).await.unwrap();
     assert_eq!(member.next().await.unwrap().unwrap().offset, Offset(0));

@@ -69,7 +69,8 @@ async fn throttled_producer_waits_and_keeps_order() {
     };
     admin.put_quota(quota(1000)).await.unwrap();
     wait_until("the quota holds", async || {
-        let quota_status = admin.list_quotas(v1::ListQuotasRequest::default()).await.unwrap().quotas.remove(0);
+        let quota_status =
+            admin.list_quotas(v1::ListQuotasRequest::default()).await.unwrap().quotas.remove(0);
         quota_status.used.unwrap().ingress_bytes_per_second.is_some()
     })
     .await;
@@ -100,8 +101,11 @@ async fn gap_is_fetched_remotely_or_reported() {
     // Region `us` retains only the last event, and the other regions retain everything.
     let large_retention = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1 << 30) };
     let region_retention = ["eu", "ap"].map(|name| (name.to_owned(), large_retention)).into();
-    create_test_stream(&us, v1::StreamSettings { retention_bytes: Some(1), region_retention, ..Default::default() })
-        .await;
+    create_test_stream(
+        &us,
+        v1::StreamSettings { retention_bytes: Some(1), region_retention, ..Default::default() },
+    )
+    .await;
     for end_offset in 1..=5 {
         us.publish_values("a", 0, &[if (3..=4).contains(&end_offset) { MISSED_VALUE } else { "x" }]).await;
         wait_for_offset_range(&ap, "a", 0, end_offset).await;
@@ -210,7 +214,10 @@ async fn allows_long_transaction_and_describes_producer() {
     };
     assert_eq!(describe(&mut client).await, [(producer, 1, 1)]);
     let end_txn_request = EndTxnRequest::default().with_transactional_id(id).with_producer_id(producer);
-    assert_eq!(client.call(3, end_txn_request.with_producer_epoch(epoch).with_committed(true)).await.error_code, 0);
+    assert_eq!(
+        client.call(3, end_txn_request.with_producer_epoch(epoch).with_committed(true)).await.error_code,
+        0
+    );
     wait_until("the transaction has ended", async || describe(&mut client).await == [(producer, 1, -1)])
         .await;
     assert_eq!(client.offset_at("a", LIST_OFFSETS_MAX_TIMESTAMP).await, 0, "the marker is no event");

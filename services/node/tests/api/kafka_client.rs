@@ -67,7 +67,8 @@ impl KafkaClient {
     /// Sends a batch without waiting for the response.
     pub async fn send_produce(&mut self, topic_name: &'static str, batch: Bytes, acks: i16, timeout_ms: i32) {
         let partition = PartitionProduceData::default().with_records(Some(batch));
-        let data = TopicProduceData::default().with_name(topic(topic_name)).with_partition_data(vec![partition]);
+        let data =
+            TopicProduceData::default().with_name(topic(topic_name)).with_partition_data(vec![partition]);
         let request = ProduceRequest::default().with_acks(acks).with_timeout_ms(timeout_ms);
         self.send(PRODUCE_VERSION, request.with_topic_data(vec![data])).await;
     }
@@ -93,7 +94,8 @@ impl KafkaClient {
     /// The base offsets of the batches that one fetch returns.
     pub async fn fetch(&mut self, topic_name: &'static str, offset: i64) -> Result<Vec<u64>, ResponseError> {
         let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
-        let topic_request = FetchTopic::default().with_topic(topic(topic_name)).with_partitions(vec![partition]);
+        let topic_request =
+            FetchTopic::default().with_topic(topic(topic_name)).with_partitions(vec![partition]);
         let request =
             FetchRequest::default().with_max_wait_ms(5000).with_min_bytes(1).with_topics(vec![topic_request]);
         let partition = self.call(12, request).await.responses.remove(0).partitions.remove(0);

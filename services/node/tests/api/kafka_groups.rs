@@ -97,7 +97,10 @@ async fn same_group_id_is_isolated_unless_stream_is_shared() {
     let first_join = join_group(&mut search_client, "logs").await;
     let second_join = join_group(&mut invoices_client, "orders").await;
     for join_response in [&first_join, &second_join] {
-        assert_eq!((join_response.error_code, &join_response.leader, join_response.members.len()), (0, &join_response.member_id, 1));
+        assert_eq!(
+            (join_response.error_code, &join_response.leader, join_response.members.len()),
+            (0, &join_response.member_id, 1)
+        );
     }
     assert_eq!(heartbeat(&mut search_client, &first_join).await, 0, "the other team causes no rebalance");
     assert_eq!(visible_members(&mut search_client).await, 1);
@@ -119,7 +122,10 @@ async fn same_group_id_is_isolated_unless_stream_is_shared() {
 async fn audits_rejected_join() {
     let node = start_kafka_node().await;
     let mut mails_client = connect_as_service(&node, "mails", "default/orders@mails").await;
-    assert_eq!(join_group(&mut mails_client, "orders").await.error_code, ResponseError::GroupAuthorizationFailed.code());
+    assert_eq!(
+        join_group(&mut mails_client, "orders").await.error_code,
+        ResponseError::GroupAuthorizationFailed.code()
+    );
 
     let options = ClientOptions { tenant: TenantName::system(), ..ClientOptions::default() };
     let auditor = Client::connect(vec![format!("http://{}", node.config.listen.client)], options).unwrap();
@@ -157,7 +163,11 @@ async fn restart(node: &mut TestNode) {
 }
 
 /// Sends the leader's SyncGroup with `assignment` for itself, and returns the assignment in the response.
-async fn sync_group(client: &mut KafkaClient, join_response: &JoinGroupResponse, assignment: &'static str) -> Vec<u8> {
+async fn sync_group(
+    client: &mut KafkaClient,
+    join_response: &JoinGroupResponse,
+    assignment: &'static str,
+) -> Vec<u8> {
     let own_assignment = SyncGroupRequestAssignment::default()
         .with_member_id(join_response.member_id.clone())
         .with_assignment(assignment.into());
@@ -179,7 +189,8 @@ async fn commit(client: &mut KafkaClient, stream: &'static str, member: &StrByte
         .with_generation_id_or_member_epoch(generation)
         .with_member_id(member.clone())
         .with_topics(vec![offsets]);
-    retry_until_coordinator(async || client.call(9, request.clone()).await.topics[0].partitions[0].error_code).await
+    retry_until_coordinator(async || client.call(9, request.clone()).await.topics[0].partitions[0].error_code)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -188,7 +199,8 @@ async fn classic_members_survive_a_coordinator_restart() {
     let mut members = Vec::new();
     for stream in ["orders", "logs"] {
         let resource = format!("default/{stream}");
-        let key = create_service_account(&owner_admin(&node), stream, &[("consumer", resource.as_str())]).await;
+        let key =
+            create_service_account(&owner_admin(&node), stream, &[("consumer", resource.as_str())]).await;
         let mut client = connect(&node, &key).await;
         let join_response = join_group(&mut client, stream).await;
         sync_group(&mut client, &join_response, stream).await;
@@ -198,7 +210,10 @@ async fn classic_members_survive_a_coordinator_restart() {
     restart(&mut node).await;
     for (stream, key, join_response) in members {
         let mut client = connect(&node, &key).await;
-        assert_eq!(commit(&mut client, stream, &join_response.member_id, join_response.generation_id).await, 0);
+        assert_eq!(
+            commit(&mut client, stream, &join_response.member_id, join_response.generation_id).await,
+            0
+        );
         assert_eq!(heartbeat(&mut client, &join_response).await, 0, "there is no rebalance");
         assert_eq!(sync_group(&mut client, &join_response, "ignored").await, stream.as_bytes());
         assert_eq!(visible_members(&mut client).await, 1, "the teams still have separate groups");
@@ -210,8 +225,9 @@ async fn member_that_left_is_not_restored() {
     let mut node = start_kafka_node().await;
     let mut client = connect(&node, &read_owner_key(&node)).await;
     let join_response = join_group(&mut client, "orders").await;
-    let leave =
-        LeaveGroupRequest::default().with_group_id(app_group()).with_member_id(join_response.member_id.clone());
+    let leave = LeaveGroupRequest::default()
+        .with_group_id(app_group())
+        .with_member_id(join_response.member_id.clone());
     assert_eq!(client.call(2, leave).await.error_code, 0);
     drop(client);
 
@@ -233,7 +249,10 @@ async fn consumer_protocol_member_survives_a_coordinator_restart() {
         .with_subscribed_topic_names(Some(vec![topic("orders"), topic("logs")]))
         .with_topic_partitions(Some(Vec::new()));
     let mut client = connect(&node, &read_owner_key(&node)).await;
-    assert_eq!(retry_until_coordinator(async || client.call(1, first_join.clone()).await.error_code).await, 0);
+    assert_eq!(
+        retry_until_coordinator(async || client.call(1, first_join.clone()).await.error_code).await,
+        0
+    );
     let join_response = client.call(1, first_join).await;
     assert_eq!(join_response.assignment.as_ref().unwrap().topic_partitions.len(), 2);
     drop(client);

@@ -22,7 +22,10 @@ async fn latest_cursor_covers_acknowledged_events() {
     node.create_stream("other", 8).await;
     let us_origin = Origin::first(RegionId(1));
     let (empty_response, cursor) = get_latest(&node, "a").await.unwrap();
-    assert_eq!((empty_response.stream_id, empty_response.partitions, empty_response.confirmed), (stream.id, 2, Some(us_origin.into())));
+    assert_eq!(
+        (empty_response.stream_id, empty_response.partitions, empty_response.confirmed),
+        (stream.id, 2, Some(us_origin.into()))
+    );
     assert_eq!(cursor, Cursor::start(meridian_types::StreamId(stream.id)));
     // Query immediately after each publish, without waiting.
     for end in 1..=50 {

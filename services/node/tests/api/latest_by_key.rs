@@ -58,7 +58,10 @@ impl LatestByKeyReader {
         let (mut entries, mut next_offsets) = (Vec::new(), BTreeMap::new());
         let mut advance = |lane: Option<v1::Lane>, first_offset, next_offset| {
             let previous_offset = next_offsets.insert(lane.unwrap().origin.unwrap().region, next_offset);
-            assert!(previous_offset.is_none_or(|previous_offset| previous_offset == first_offset), "nothing is passed in silence");
+            assert!(
+                previous_offset.is_none_or(|previous_offset| previous_offset == first_offset),
+                "nothing is passed in silence"
+            );
         };
         loop {
             match self.next().await.unwrap() {
@@ -136,7 +139,9 @@ async fn reports_gap_when_trim_may_drop_tombstone() {
     let [us, eu] = &nodes[..] else { panic!("two") };
     us.create_stream("a", 1).await;
     let surviving_entry = entry("2", Some("kept"));
-    for (node, event) in [(us, entry("1", Some("old"))), (eu, entry("1", None)), (us, surviving_entry.clone())] {
+    for (node, event) in
+        [(us, entry("1", Some("old"))), (eu, entry("1", None)), (us, surviving_entry.clone())]
+    {
         publish(node, &[event]).await;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -171,5 +176,8 @@ async fn reports_gap_when_trim_may_drop_tombstone() {
 
     // Once the key's older event is trimmed too, the latest-by-key read reports no gap.
     trim_first_event(2).await;
-    assert_eq!(LatestByKeyReader::open(us, "a", None, Format::Events).await.read_until_caught_up().await.0, [surviving_entry]);
+    assert_eq!(
+        LatestByKeyReader::open(us, "a", None, Format::Events).await.read_until_caught_up().await.0,
+        [surviving_entry]
+    );
 }

@@ -10,7 +10,9 @@ use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, Reason, v1};
 
-use crate::access::{self, create_service_account, owner_admin, read_owner_key, with_api_key, stream_settings};
+use crate::access::{
+    self, create_service_account, owner_admin, read_owner_key, stream_settings, with_api_key,
+};
 use crate::subscribe::{AMPLE_CREDIT_BYTES, Reader, earliest};
 use crate::support::*;
 
@@ -100,7 +102,10 @@ async fn ingress_excludes_old_events_and_retries() {
         );
     }
     wait_until_sealed(&admin).await;
-    assert_eq!(total_usage(&admin, "old", "ingress").await, stored_bytes(&admin, "old").await - bytes_before_metering);
+    assert_eq!(
+        total_usage(&admin, "old", "ingress").await,
+        stored_bytes(&admin, "old").await - bytes_before_metering
+    );
     assert_eq!(total_usage(&admin, "new", "ingress").await, batch.len() as u64);
     assert_eq!(total_usage(&admin, "new", "transfer").await, 0);
     // Events from before metering started still count as storage.
@@ -183,7 +188,8 @@ async fn trim_keeps_ingress_and_stops_storage_usage() {
     node.publish_values("orders", 0, &["one", "two"]).await;
     wait_until_sealed(&admin).await;
     let bytes = stored_bytes(&admin, "orders").await;
-    let (_, end) = Reader::open(&node, "orders", earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
+    let (_, end) =
+        Reader::open(&node, "orders", earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
     admin.trim_stream("orders", &Cursor::from_bytes(&end).unwrap()).await.unwrap();
     wait_until("it is dropped", async || stored_bytes(&admin, "orders").await == 0).await;
     wait_until_sealed(&admin).await;

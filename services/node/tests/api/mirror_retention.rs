@@ -44,6 +44,9 @@ async fn retains_events_until_mirrored() {
     us.publish_values("a", 0, &["x"; 10]).await;
     wait_until("it is kept for eu", async || us.metric("meridian_held_bytes").await > 0).await;
     let retained_lane = us_lane(&us, "a").await;
-    assert!(retained_lane.first <= 3 && retained_lane.kept_from == 12 && retained_lane.is_held, "{retained_lane:?}");
+    assert!(
+        retained_lane.first <= 3 && retained_lane.kept_from == 12 && retained_lane.is_held,
+        "{retained_lane:?}"
+    );
     assert_eq!(retained_lane.unread_by, ["eu"]);
 }

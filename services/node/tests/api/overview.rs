@@ -192,7 +192,8 @@ async fn shows_partial_data_for_0_1_0_region() {
     .await;
     wait_until("eu reports, and its links are live", async || {
         let overview = get_overview(&nodes[0]).await;
-        find_region(&overview, "eu").unreachable.is_empty() && find_link(&overview, "us", "eu").state() == State::Live
+        find_region(&overview, "eu").unreachable.is_empty()
+            && find_link(&overview, "us", "eu").state() == State::Live
     })
     .await;
     let snapshot = get_overview(&nodes[0]).await;

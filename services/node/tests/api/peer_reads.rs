@@ -158,7 +158,10 @@ async fn serves_local_shards_and_reports_others() {
     };
     let report = next_report().await;
     let no_lanes: Vec<v1::Lane> = vec![];
-    assert_eq!((report.here.len(), report.not_here, report.grown), (usize::from(SHARD_COUNT), foreign_shard_refs, no_lanes));
+    assert_eq!(
+        (report.here.len(), report.not_here, report.grown),
+        (usize::from(SHARD_COUNT), foreign_shard_refs, no_lanes)
+    );
     node.publish_values("other", 0, &["not watched"]).await;
     node.publish_values("a", 1, &["four"]).await;
     let report = next_report().await;
@@ -179,7 +182,8 @@ async fn serves_local_shards_and_reports_others() {
         has_min_regions: true,
     };
     node.streams().update_stream(update).await.unwrap();
-    let leave = v1::WatchLanesRequest { leave: shard_refs(&[unwatched_shard]), ..v1::WatchLanesRequest::default() };
+    let leave =
+        v1::WatchLanesRequest { leave: shard_refs(&[unwatched_shard]), ..v1::WatchLanesRequest::default() };
     requests.send(leave).await.unwrap();
     // The response to another watch request confirms that the removal has been processed.
     let rewatched_shards = shard_refs(&shards_without(unwatched_shard)[..1]);

@@ -168,14 +168,21 @@ async fn greeting_must_match_certificate() {
     let hello_message = v1::LinkRequest { request: Some(v1::link_request::Request::Hello(hello.clone())) };
     rejected(
         "link",
-        PeerServiceClient::new(node_two_channel.clone()).link(tokio_stream::once(hello_message)).await.map(drop),
+        PeerServiceClient::new(node_two_channel.clone())
+            .link(tokio_stream::once(hello_message))
+            .await
+            .map(drop),
     );
     let hello_message = v1::Word { word: Some(v1::word::Word::Hello(hello.clone())) };
     rejected(
         "speak",
-        RegionServiceClient::new(node_two_channel.clone()).speak(tokio_stream::once(hello_message)).await.map(drop),
+        RegionServiceClient::new(node_two_channel.clone())
+            .speak(tokio_stream::once(hello_message))
+            .await
+            .map(drop),
     );
-    let address_check_result = AddressServiceClient::new(node_two_channel.clone()).check_addresses(hello.clone()).await;
+    let address_check_result =
+        AddressServiceClient::new(node_two_channel.clone()).check_addresses(hello.clone()).await;
     rejected("check_addresses", address_check_result.map(drop));
     let call = Some(v1::ReadCall { from: Some(hello), to_node: 1 });
     let read = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
@@ -186,8 +193,11 @@ async fn greeting_must_match_certificate() {
     // Clients from another cluster, and plaintext clients, fail at the TLS handshake.
     let foreign_peer = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
     let foreign_peer = peer_channel(&node, issue_certificate(&authority, dir, foreign_peer));
-    let plaintext_channel = Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap().connect_lazy();
-    for (channel, expected) in [(foreign_peer, "is not valid for this port"), (plaintext_channel, "plaintext on a TLS port")] {
+    let plaintext_channel =
+        Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap().connect_lazy();
+    for (channel, expected) in
+        [(foreign_peer, "is not valid for this port"), (plaintext_channel, "plaintext on a TLS port")]
+    {
         let status = PeerServiceClient::new(channel).greet(v1::Hello::default()).await.unwrap_err();
         let (mut message, mut source) = (status.to_string(), std::error::Error::source(&status));
         while let Some(cause) = source {
@@ -210,7 +220,8 @@ async fn rejects_calls_forwarded_by_removed_node() {
         peer_channel(&node, issue_certificate(&authority, dir, NodeName { cluster, node: NodeId(2) }));
     let forward = async || {
         let mut request = Request::new(v1::GetTopologyRequest {});
-        for (key, value) in [(NODE_METADATA_KEY, "1".to_owned()), (CLUSTER_METADATA_KEY, cluster.to_string())] {
+        for (key, value) in [(NODE_METADATA_KEY, "1".to_owned()), (CLUSTER_METADATA_KEY, cluster.to_string())]
+        {
             request.metadata_mut().insert(key, value.parse().unwrap());
         }
         ClusterServiceClient::new(node_two_channel.clone())

@@ -103,7 +103,8 @@ async fn splits_batch_larger_than_message_limit() {
         if max_message_bytes == 0 {
             assert_eq!((next_offset, batch_sizes.len()), (10_001, expected_batches), "{batch_sizes:?}");
             assert!(
-                batch_sizes.iter().sum::<usize>() > min_bytes && batch_sizes.iter().all(|size| *size < 4 << 20),
+                batch_sizes.iter().sum::<usize>() > min_bytes
+                    && batch_sizes.iter().all(|size| *size < 4 << 20),
                 "{batch_sizes:?}"
             );
         }

@@ -75,7 +75,9 @@ async fn settle(
         ..v1::SettleRequest::default()
     };
     let response = queues.settle(request).await.map_err(api_error)?.into_inner();
-    let [settle_result] = &response.leases[..] else { panic!("expected one result per settlement: {response:?}") };
+    let [settle_result] = &response.leases[..] else {
+        panic!("expected one result per settlement: {response:?}")
+    };
     settle_result.error.as_ref().map_or(Ok(()), |error| Err(ApiError::from_message(error)))
 }
 
@@ -126,7 +128,9 @@ async fn concurrent_workers_handle_each_job_once() {
             while settled_count.load(Ordering::Relaxed) < 120 {
                 let request =
                     v1::ReceiveRequest { wait_ms: 100, ..receive_request(&format!("worker-{number}")) };
-                let Some(leased_event) = receive(queues.clone(), request).await.unwrap().pop() else { continue };
+                let Some(leased_event) = receive(queues.clone(), request).await.unwrap().pop() else {
+                    continue;
+                };
                 if handled_jobs.is_empty() {
                     // Wait until every worker has a job before any is settled.
                     tokio::time::timeout(TEST_TIMEOUT, barrier.wait()).await.expect("six workers have a job");
@@ -157,11 +161,16 @@ async fn lease_expires_and_survives_restart() {
     let mut node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     node.publish_values("jobs", 0, &["long", "done", "short"]).await;
-    let long_lease_job = receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
+    let long_lease_job =
+        receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
     let completed_job = receive_one(&node, receive_request("a")).await;
     settle(queues(&node), &completed_job, Outcome::Done(true)).await.unwrap();
-    let short_lease_job = receive_one(&node, v1::ReceiveRequest { lease_ms: 1_000, ..receive_request("a") }).await;
-    assert_eq!((leased_value(&long_lease_job), leased_value(&completed_job), leased_value(&short_lease_job)), (&b"long"[..], &b"done"[..], &b"short"[..]));
+    let short_lease_job =
+        receive_one(&node, v1::ReceiveRequest { lease_ms: 1_000, ..receive_request("a") }).await;
+    assert_eq!(
+        (leased_value(&long_lease_job), leased_value(&completed_job), leased_value(&short_lease_job)),
+        (&b"long"[..], &b"done"[..], &b"short"[..])
+    );
     let redelivered_job = receive_one(&node, receive_request("b")).await;
     assert_eq!((leased_value(&redelivered_job), redelivered_job.tries), (&b"short"[..], 2));
     let expired_settle_result = settle(queues(&node), &short_lease_job, Outcome::Done(true)).await;
@@ -368,8 +377,10 @@ async fn trimmed_dead_letters_are_not_counted() {
         let trim =
             v1::TrimStreamRequest { stream: Some(stream_ref("dead")), before: trim_cursor.to_bytes().into() };
         node.streams().trim_stream(trim).await.unwrap();
-        wait_until("a letter is gone", async || get_group(&node).await.queue_counts.unwrap().dead == remaining_count)
-            .await;
+        wait_until("a letter is gone", async || {
+            get_group(&node).await.queue_counts.unwrap().dead == remaining_count
+        })
+        .await;
     }
 }
 
@@ -453,7 +464,8 @@ async fn rejects_mixing_queues_and_consumer_groups() {
         ("max_events", v1::ReceiveRequest { max_events: 1_001, ..receive_request("a") }),
         ("lease_ms", v1::ReceiveRequest { lease_ms: 1, ..receive_request("a") }),
     ] {
-        let error = assert_reason(receive(queues(&node), invalid_request).await, Reason::InvalidArgument, field);
+        let error =
+            assert_reason(receive(queues(&node), invalid_request).await, Reason::InvalidArgument, field);
         assert!(error.message.contains(field), "{error}");
     }
 }
@@ -482,7 +494,8 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
         .unwrap();
     let mut trim_cursor = Cursor::start(StreamId(stream));
     trim_cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(2));
-    let trim = v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: trim_cursor.to_bytes().into() };
+    let trim =
+        v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: trim_cursor.to_bytes().into() };
     node.streams().trim_stream(trim).await.unwrap();
     node.publish_values("jobs", 0, &["new"]).await;
     let new_job = receive_one(&node, receive_request("a")).await;

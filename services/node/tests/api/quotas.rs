@@ -117,8 +117,10 @@ async fn quota_error_has_limit_excess_and_retry_time() {
     .await;
     delete_quota(&admin).await;
     wait_until("it is lifted", async || node.publish(publish_of_size("orders", 1)).await.is_ok()).await;
-    wait_until("its series go", async || !node.admin_request("GET", "/metrics").await.contains("tenant:default"))
-        .await;
+    wait_until("its series go", async || {
+        !node.admin_request("GET", "/metrics").await.contains("tenant:default")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -224,9 +226,14 @@ async fn worker_over_quota_can_settle_but_not_receive() {
         Reason::QuotaExceeded,
         "it has had its bytes",
     );
-    let done_settlement = v1::Settlement { lease: leased_job.lease, outcome: Some(v1::settlement::Outcome::Done(true)) };
-    let request =
-        v1::SettleRequest { stream, group: "billing".into(), settlements: vec![done_settlement], ..Default::default() };
+    let done_settlement =
+        v1::Settlement { lease: leased_job.lease, outcome: Some(v1::settlement::Outcome::Done(true)) };
+    let request = v1::SettleRequest {
+        stream,
+        group: "billing".into(),
+        settlements: vec![done_settlement],
+        ..Default::default()
+    };
     queues.settle(request).await.unwrap();
 }
 
@@ -285,8 +292,10 @@ async fn connection_quota_spans_region() {
     .await;
     drop(first_connection);
     let next_connection = nodes[2].connect();
-    wait_until("its place is free", async || publish_on(&next_connection, publish_of_size("orders", 1)).await.is_ok())
-        .await;
+    wait_until("its place is free", async || {
+        publish_on(&next_connection, publish_of_size("orders", 1)).await.is_ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -298,9 +307,11 @@ async fn principal_quota_does_not_affect_others() {
     let unlimited_key = access::create_service_account(&owner, "shop", &[("publisher", "default/*")]).await;
     let quota = v1::Quota { principal: "service:batch".into(), tenant: String::new(), ..ingress_quota(0) };
     set_quota(&owner, quota).await;
-    let publish =
-        async |key: &str| node.events().publish(access::with_api_key(publish_of_size("orders", 1), key)).await;
-    let error = assert_reason(publish(&limited_key).await.map_err(api_error), Reason::QuotaExceeded, "its own");
+    let publish = async |key: &str| {
+        node.events().publish(access::with_api_key(publish_of_size("orders", 1), key)).await
+    };
+    let error =
+        assert_reason(publish(&limited_key).await.map_err(api_error), Reason::QuotaExceeded, "its own");
     assert_eq!(error.metadata["subject"], "service:batch");
     publish(&unlimited_key).await.unwrap();
 }

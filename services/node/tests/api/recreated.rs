@@ -27,8 +27,13 @@ async fn stale_stream_id_reports_recreation() {
     let batch = |sequence| batch_request("a", 1, batch_of(&["x"], Some((producer, 0, sequence))));
     node.publish_batch(batch(0)).await.unwrap();
     assert_eq!(delete_stream(&node, "a").await.unheard, []);
-    let stale_request = v1::PublishRequest { stream_id: old_stream_id, ..publish_request("a", vec![value_event("x")]) };
-    assert_reason(node.publish(stale_request.clone()).await, StreamNotFound, "deleted, and not created again");
+    let stale_request =
+        v1::PublishRequest { stream_id: old_stream_id, ..publish_request("a", vec![value_event("x")]) };
+    assert_reason(
+        node.publish(stale_request.clone()).await,
+        StreamNotFound,
+        "deleted, and not created again",
+    );
     let new_stream_id = node.create_stream("a", 2).await.id;
 
     let error = assert_reason(node.publish(stale_request.clone()).await, StreamRecreated, "publish");
@@ -94,6 +99,10 @@ async fn publisher_continues_and_consumer_gets_error() {
     };
     assert_eq!(error, ConsumeError::OtherStream { expected: old_stream_id, found: new_stream_id });
     let from = StartFrom::Cursor(Cursor::start(old_stream_id));
-    let mut late_consumer = client.consumer("a", ConsumerOptions { from, ..ConsumerOptions::default() }).unwrap();
-    assert_eq!(late_consumer.next().await, Err(ConsumeError::OtherStream { expected: old_stream_id, found: new_stream_id }));
+    let mut late_consumer =
+        client.consumer("a", ConsumerOptions { from, ..ConsumerOptions::default() }).unwrap();
+    assert_eq!(
+        late_consumer.next().await,
+        Err(ConsumeError::OtherStream { expected: old_stream_id, found: new_stream_id })
+    );
 }

@@ -217,7 +217,11 @@ async fn rejects_oversized_events_and_batches() {
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
         let compression_bomb = build(codec, loose_limits, &[33 << 20]);
         assert!(compression_bomb.len() < 4 << 20, "{codec} packs it into {}", compression_bomb.len());
-        assert_reason(node.publish_batch(batch_request(STREAM, 0, compression_bomb)).await, BatchTooLarge, "a bomb");
+        assert_reason(
+            node.publish_batch(batch_request(STREAM, 0, compression_bomb)).await,
+            BatchTooLarge,
+            "a bomb",
+        );
     }
     // An empty event is two bytes on the wire, and must not expand into a large allocation.
     let oversized_request = publish_request(STREAM, vec![v1::Event::default(); 10_001]);
@@ -320,7 +324,8 @@ async fn rejects_truncated_and_malformed_batches() {
         assert_unchanged(&node, case).await;
     }
     // A bad batch does not end the call, and later batches are accepted.
-    let requests = [valid_batch.slice(..20), valid_batch.clone(), valid_batch.slice(..70), valid_batch.clone()];
+    let requests =
+        [valid_batch.slice(..20), valid_batch.clone(), valid_batch.slice(..70), valid_batch.clone()];
     let requests: Vec<_> = (0..)
         .zip(requests)
         .map(|(id, batch)| v1::PublishBatchesRequest { request_id: id, ..batch_request(STREAM, 0, batch) })
@@ -403,7 +408,11 @@ async fn rejects_invalid_and_foreign_cursors() {
     let credit = v1::subscribe_request::Request::Credit(v1::Credit { bytes: 5 });
     let credit_request = v1::SubscribeRequest { request: Some(credit) };
     let subscribe_result = node.events().subscribe(tokio_stream::once(credit_request)).await;
-    assert_reason(subscribe_result.map(|_| ()).map_err(api_error), InvalidArgument, "credit before the start");
+    assert_reason(
+        subscribe_result.map(|_| ()).map_err(api_error),
+        InvalidArgument,
+        "credit before the start",
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -418,7 +427,10 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
     assert_unchanged(&node, "an unknown producer").await;
 
     let first_batch = send(&["a", "b"], 0, 0).await.unwrap();
-    assert_eq!((first_batch.first.as_ref().unwrap().offset, first_batch.events, first_batch.duplicate), (0, 2, false));
+    assert_eq!(
+        (first_batch.first.as_ref().unwrap().offset, first_batch.events, first_batch.duplicate),
+        (0, 2, false)
+    );
     let second_batch = send(&["c"], 0, 2).await.unwrap();
     assert_eq!(second_batch.first.as_ref().unwrap().offset, 2);
     for sequence in [0, 1, 4, i32::MAX] {
@@ -453,7 +465,11 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
         "two partitions",
     );
     for invalid_producer in [(id, 40_000, 0), (id, -1, 0), (id, 1, -1), (-5, 0, 0)] {
-        let producer = Some(v1::Producer { id: invalid_producer.0, epoch: invalid_producer.1, sequence: invalid_producer.2 });
+        let producer = Some(v1::Producer {
+            id: invalid_producer.0,
+            epoch: invalid_producer.1,
+            sequence: invalid_producer.2,
+        });
         assert_reason(publish(producer, vec![event_for(1)]).await, InvalidArgument, "no producer");
     }
     assert_eq!((node.end_offset(STREAM, 0).await, node.end_offset(STREAM, 1).await), (1, 4));

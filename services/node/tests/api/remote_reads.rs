@@ -37,8 +37,13 @@ async fn reads_expired_events_from_another_region() {
         Reader::open(&eu, "a", from_start(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
     assert_eq!(values_by_partition(&batches)[&0], ["x", "y", "z"]);
     assert_eq!(Cursor::from_bytes(&cursor).unwrap().lanes().map(|(_, next)| next.0).max(), Some(3));
-    let (retained_batches, _) = Reader::open(&eu, "a", earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
-    assert_eq!(values_by_partition(&retained_batches)[&0], ["z"], "from the start is from what this region keeps");
+    let (retained_batches, _) =
+        Reader::open(&eu, "a", earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
+    assert_eq!(
+        values_by_partition(&retained_batches)[&0],
+        ["z"],
+        "from the start is from what this region keeps"
+    );
     us.request_stop();
     us.wait_stopped().await;
     let mut reader = Reader::open(&eu, "a", from_start(), AMPLE_CREDIT_BYTES).await;

@@ -34,11 +34,16 @@ async fn creates_updates_deletes_and_recreates_stream() {
     assert_eq!(stream.name, Some(stream_ref("a")));
     assert!(stream.created_at_ms > 1_700_000_000_000);
     let repeat_response = create(team_settings(3, "flights")).await.unwrap();
-    assert_eq!((repeat_response.created, repeat_response.stream), (false, first.stream), "the same again is no error");
+    assert_eq!(
+        (repeat_response.created, repeat_response.stream),
+        (false, first.stream),
+        "the same again is no error"
+    );
     let error = assert_reason(create(team_settings(4, "flights")).await, StreamExists, "different settings");
     assert!(error.message.contains("partitions 3, not 4"), "{error}");
     for (retention_ms, retention_bytes) in [(Some(59_999), None), (None, Some(0))] {
-        let tiny_retention = v1::StreamSettings { retention_ms, retention_bytes, ..team_settings(3, "flights") };
+        let tiny_retention =
+            v1::StreamSettings { retention_ms, retention_bytes, ..team_settings(3, "flights") };
         let error =
             assert_reason(create(tiny_retention).await, InvalidArgument, "what would keep next to nothing");
         assert!(error.message.contains("retention"), "{error}");
@@ -60,7 +65,10 @@ async fn creates_updates_deletes_and_recreates_stream() {
         node.streams().update_stream(request).await.map(|a| a.into_inner().stream.unwrap()).map_err(api_error)
     };
     let updated_stream = update(team_settings(5, "crew"), 1).await.unwrap();
-    assert_eq!((updated_stream.version, updated_stream.id, updated_stream.settings), (2, stream.id, Some(team_settings(5, "crew"))));
+    assert_eq!(
+        (updated_stream.version, updated_stream.id, updated_stream.settings),
+        (2, stream.id, Some(team_settings(5, "crew")))
+    );
     let error = assert_reason(update(team_settings(6, "crew"), 1).await, VersionConflict, "an old version");
     assert_eq!(error.reason.code(), tonic::Code::Aborted);
     assert_reason(update(team_settings(4, "crew"), 0).await, BadPartitionCount, "partitions only grow");
@@ -106,7 +114,11 @@ async fn previews_retention_and_trims() {
     assert_eq!(retained_from(None).await, 0);
     assert_eq!(retained_from(Some(WhatIf::ReceivedBeforeMs(time))).await, 2);
     let one_byte_retention = v1::StreamSettings { retention_bytes: Some(1), ..team_settings(1, "a") };
-    assert_eq!(retained_from(Some(WhatIf::Settings(one_byte_retention))).await, 2, "of the last event more than a byte");
+    assert_eq!(
+        retained_from(Some(WhatIf::Settings(one_byte_retention))).await,
+        2,
+        "of the last event more than a byte"
+    );
     let future_time_result = retention(Some(WhatIf::ReceivedBeforeMs(u64::MAX))).await;
     assert_reason(future_time_result, InvalidArgument, "nobody knows what comes");
 
@@ -238,8 +250,11 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
         cleanup_policy: v1::CleanupPolicy::Compact.into(),
         ..team_settings(1, "a")
     };
-    let create =
-        v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(typed_settings), timeout_ms: 0 };
+    let create = v1::CreateStreamRequest {
+        stream: Some(stream_ref("a")),
+        settings: Some(typed_settings),
+        timeout_ms: 0,
+    };
     let stream = node.streams().create_stream(create).await.unwrap().into_inner().stream.unwrap();
     assert_eq!(stream.effective_max_message_bytes, Some(2_000_000));
     assert_eq!(stream.effective_cleanup_policy(), v1::CleanupPolicy::Compact);
@@ -247,7 +262,10 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
     // Act like an older client, which reads the settings and edits their labels.
     let mut edited_settings = stream.settings.unwrap();
     assert_eq!(edited_settings.labels.remove("kafka.max.message.bytes").unwrap(), "2000000");
-    assert_eq!(edited_settings.labels.insert("kafka.cleanup.policy".into(), "delete".into()).unwrap(), "compact");
+    assert_eq!(
+        edited_settings.labels.insert("kafka.cleanup.policy".into(), "delete".into()).unwrap(),
+        "compact"
+    );
     let update = v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
         settings: Some(edited_settings),

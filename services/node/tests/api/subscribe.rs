@@ -126,7 +126,8 @@ async fn starts_from_earliest_latest_time_or_cursor() {
     }
 
     // A subscription resumes from the mark's cursor, and reports that cursor in `started`.
-    let mut reader = Reader::open(&node, "a", From::Cursor(end_cursor.clone().into()), AMPLE_CREDIT_BYTES).await;
+    let mut reader =
+        Reader::open(&node, "a", From::Cursor(end_cursor.clone().into()), AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 0);
     let cursor = Cursor::from_bytes(&end_cursor).unwrap();
     let us = Origin::first(RegionId(1));
@@ -137,7 +138,10 @@ async fn starts_from_earliest_latest_time_or_cursor() {
     assert_eq!(latest_reader.read_until_caught_up().await.0.len(), 0);
     node.publish_values("a", 0, &["five"]).await;
     let batch = latest_reader.next_batch().await;
-    assert_eq!((batch.base_offset, values_by_partition(&[batch])), (4, BTreeMap::from([(0, vec!["five".to_owned()])])));
+    assert_eq!(
+        (batch.base_offset, values_by_partition(&[batch])),
+        (4, BTreeMap::from([(0, vec!["five".to_owned()])]))
+    );
 
     // A subscription from a timestamp starts at the first batch with an event at or after it.
     let mut reader = Reader::open(&node, "a", From::TimeMs(2001), AMPLE_CREDIT_BYTES).await;
@@ -158,7 +162,8 @@ async fn reports_batches_skipped_by_not_before() {
         }
     };
     // A batch that straddles `not_before_ms` is delivered whole, and the client filters its events.
-    let straddling_events = [1500, 3000].map(|time| v1::Event { timestamp_ms: Some(time), ..value_event("both") });
+    let straddling_events =
+        [1500, 3000].map(|time| v1::Event { timestamp_ms: Some(time), ..value_event("both") });
     publish_at_times(&[1000, 2000]).await;
     node.publish(publish_request("a", straddling_events.to_vec())).await.unwrap();
     publish_at_times(&[1600, 1700, 3001]).await;
@@ -225,7 +230,10 @@ async fn half_closed_client_receives_remaining_credit() {
             received_batches.push(batch);
         }
     }
-    assert!(values_by_partition(&received_batches)[&0].starts_with(&["before".to_owned()]), "{received_batches:?}");
+    assert!(
+        values_by_partition(&received_batches)[&0].starts_with(&["before".to_owned()]),
+        "{received_batches:?}"
+    );
     let bytes: usize = received_batches.iter().map(|batch| batch.batch.len()).sum();
     assert!(bytes >= 100, "all of its credit was used: {bytes}");
 }
@@ -239,7 +247,8 @@ async fn mid_batch_start_returns_whole_batch() {
     for offset in 0..7u64 {
         let mut cursor = Cursor::start(StreamId(stream.id));
         cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(offset));
-        let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT_BYTES).await;
+        let mut reader =
+            Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT_BYTES).await;
         let (batches, _) = reader.read_until_caught_up().await;
         assert_eq!(batches[0].first_wanted, offset);
         assert!(
@@ -252,7 +261,8 @@ async fn mid_batch_start_returns_whole_batch() {
     // A cursor beyond the end waits, and starts at the requested offset.
     let mut cursor = Cursor::start(StreamId(stream.id));
     cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(8));
-    let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT_BYTES).await;
+    let mut reader =
+        Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 0);
     node.publish_batch(batch_request("a", 0, batch_of(&["7", "8"], None))).await.unwrap();
     assert_eq!(values_by_partition(&[reader.next_batch().await])[&0], ["8"]);

@@ -109,7 +109,8 @@ impl TestNode {
                 .into_iter()
                 .map(|c| Self::format(c, clock.clone(), &configure))
                 .collect();
-            let start_futures = nodes.iter_mut().map(async |node| node.try_start().await.then_some(()).ok_or(()));
+            let start_futures =
+                nodes.iter_mut().map(async |node| node.try_start().await.then_some(()).ok_or(()));
             if try_join_all(start_futures).await.is_ok() {
                 return nodes;
             }
@@ -130,8 +131,9 @@ impl TestNode {
     async fn try_start(&mut self) -> bool {
         self.stop = CancellationToken::new();
         let disk = self.disk_staller.clone();
-        let task =
-            serve_on(self.config.clone(), self.stop.clone(), self.clock.clone(), move |real_disk| disk.wrap(real_disk));
+        let task = serve_on(self.config.clone(), self.stop.clone(), self.clock.clone(), move |real_disk| {
+            disk.wrap(real_disk)
+        });
         let task = tokio::spawn(Box::pin(task));
         let start = std::time::Instant::now();
         loop {
@@ -319,7 +321,8 @@ fn founder_configs(region_names: &[&str]) -> Vec<NodeConfig> {
             node_config(&dir, id, RegionName::new(*name).unwrap(), [ports[0], ports[1], ports[2]])
         })
         .collect();
-    let (first_section, sections) = (configs[0].cluster.clone(), configs.iter().map(|config| config.cluster.clone()));
+    let (first_section, sections) =
+        (configs[0].cluster.clone(), configs.iter().map(|config| config.cluster.clone()));
     let (regions, nodes): (Vec<_>, Vec<_>) = sections.map(|section| (section.regions, section.nodes)).unzip();
     let cluster = ClusterSection { regions: regions.concat(), nodes: nodes.concat(), ..first_section };
     configs.iter_mut().for_each(|config| config.cluster = cluster.clone());

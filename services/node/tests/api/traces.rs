@@ -139,7 +139,11 @@ async fn traces_only_sampled_events_across_regions() {
             traces.push(event.trace().unwrap().parent().to_string());
         }
     }
-    assert_eq!(traces, [UNSAMPLED_TRACEPARENT, SAMPLED_TRACEPARENT, UNSAMPLED_TRACEPARENT], "nothing is changed on the way");
+    assert_eq!(
+        traces,
+        [UNSAMPLED_TRACEPARENT, SAMPLED_TRACEPARENT, UNSAMPLED_TRACEPARENT],
+        "nothing is changed on the way"
+    );
     wait_until("the third region has them", async || nodes[2].end_offset("orders", 0).await == 3).await;
     drop(consumer);
 

@@ -17,9 +17,9 @@ mod store;
 mod testing;
 
 pub use group::{
-    BootstrapError, CatalogGroup, CatalogHandle, Config, ConnectError, DesiredMembersFn, FatalHandler, RaftGroup,
-    GroupHandle, PeerChannels, PlacementGroup, PlacementHandle, ProposeError, RaftRouter, RaftServer, Role,
-    StaleStateError, StartError, Status, StrayMessage, abort_handler,
+    BootstrapError, CatalogGroup, CatalogHandle, Config, ConnectError, DesiredMembersFn, FatalHandler,
+    GroupHandle, PeerChannels, PlacementGroup, PlacementHandle, ProposeError, RaftGroup, RaftRouter,
+    RaftServer, Role, StaleStateError, StartError, Status, StrayMessage, abort_handler,
 };
 pub use machine::{StateMachine, UnsupportedError};
 pub use members::QuorumStatus;

@@ -32,7 +32,13 @@ pub(crate) fn genesis(nodes: &[u32]) -> Genesis {
         feature_level: MAX_FEATURE_LEVEL,
         regions: nodes
             .iter()
-            .map(|&id| RegionRow::first_incarnation(RegionId(id as u16), RegionName::new(format!("r{id}")).unwrap(), 16))
+            .map(|&id| {
+                RegionRow::first_incarnation(
+                    RegionId(id as u16),
+                    RegionName::new(format!("r{id}")).unwrap(),
+                    16,
+                )
+            })
             .collect(),
         nodes: nodes.iter().map(|&id| node_row(id, id as u16)).collect(),
     }

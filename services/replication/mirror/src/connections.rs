@@ -132,13 +132,20 @@ impl Connections {
     }
 
     /// Handles one input and appends the resulting effects to `effects_out`.
-    pub fn step(&mut self, input: ConnectionsInput, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+    pub fn step(
+        &mut self,
+        input: ConnectionsInput,
+        now: Timestamp,
+        effects_out: &mut Vec<ConnectionsEffect>,
+    ) {
         self.handle_clock_regression(now);
         match input {
             ConnectionsInput::Connected(id) => self.on_connected(id, now, effects_out),
             ConnectionsInput::Lost(id) => self.on_lost(id, now, effects_out),
             ConnectionsInput::Retire(node) => self.retire(node, now, effects_out),
-            ConnectionsInput::MirrorChanged(shard, mirror) => self.on_mirror_state(shard, mirror, now, effects_out),
+            ConnectionsInput::MirrorChanged(shard, mirror) => {
+                self.on_mirror_state(shard, mirror, now, effects_out)
+            }
             ConnectionsInput::Received(id, input) => self.on_message(id, input, now, effects_out),
             ConnectionsInput::Rejected { connection, shard, reason, last_seq, message, holders } => {
                 if self.assignments.get(&shard).is_some_and(|assignment| {
@@ -196,7 +203,8 @@ impl Connections {
         if id != ConnectionId::Main {
             let backoff_ms = self.config.retry_delay_ms.max(1) << connection.consecutive_failures.min(10);
             connection.consecutive_failures = connection.consecutive_failures.saturating_add(1);
-            connection.state = ConnectionState::Closed(Timestamp(now.0 + backoff_ms.min(MAX_DIAL_BACKOFF_MS)));
+            connection.state =
+                ConnectionState::Closed(Timestamp(now.0 + backoff_ms.min(MAX_DIAL_BACKOFF_MS)));
         } else {
             connection.state = ConnectionState::Closed(now);
         }
@@ -249,8 +257,10 @@ impl Connections {
             rejected_by: None,
         });
         let (current_connection, is_leader) = (assignment.connection, mirror.leader_epoch.is_some());
-        let previous_durable =
-            self.connections.get(&current_connection).and_then(|connection| connection.core.durable_seq(shard));
+        let previous_durable = self
+            .connections
+            .get(&current_connection)
+            .and_then(|connection| connection.core.durable_seq(shard));
         if previous_durable.is_some_and(|previous_durable| mirror.durable_seq > previous_durable) {
             self.record_progress(current_connection, shard, now);
         }
@@ -349,7 +359,8 @@ impl Connections {
         connection.last_used_at = now;
         if matches!(connection.state, ConnectionState::Closed(_)) {
             connection.state = ConnectionState::Opening;
-            let max_jitter_ms = if connection.consecutive_failures == 0 { 0 } else { self.config.retry_delay_ms };
+            let max_jitter_ms =
+                if connection.consecutive_failures == 0 { 0 } else { self.config.retry_delay_ms };
             effects_out.push(ConnectionsEffect::Open(node, Duration::from_millis(max_jitter_ms)));
         }
     }
@@ -369,7 +380,8 @@ impl Connections {
         if let Some(connection) = self.connections.get_mut(&current_connection) {
             let mut effects = Vec::new();
             connection.core.begin_move(shard, &mut effects);
-            effects_out.extend(effects.into_iter().map(|effect| ConnectionsEffect::On(current_connection, effect)));
+            effects_out
+                .extend(effects.into_iter().map(|effect| ConnectionsEffect::On(current_connection, effect)));
         }
         self.try_finish_move(shard, now, effects_out);
     }
@@ -413,7 +425,9 @@ impl Connections {
     }
 
     fn close_if_idle(&mut self, id: ConnectionId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
-        let (ConnectionId::Extra(node), Some(connection)) = (id, self.connections.get_mut(&id)) else { return };
+        let (ConnectionId::Extra(node), Some(connection)) = (id, self.connections.get_mut(&id)) else {
+            return;
+        };
         let is_used = |assignment: &ShardAssignment| {
             assignment.connection == id || assignment.pending_move.is_some_and(|(to, _)| to == id)
         };
@@ -523,15 +537,20 @@ impl Connections {
 
     /// Returns the link's status, aggregated over all connections.
     pub fn status(&self, now: Timestamp) -> LinkStatus {
-        let mut link_status = LinkStatus { stalled_time: self.stall_clock.stalled_time(), ..LinkStatus::default() };
+        let mut link_status =
+            LinkStatus { stalled_time: self.stall_clock.stalled_time(), ..LinkStatus::default() };
         (link_status.reconnect_count, link_status.stall_count) = self.evicted_reconnects_and_stalls;
-        (link_status.is_lag_known, link_status.oldest_missing_age) = (!self.assignments.is_empty(), Some(Duration::ZERO));
+        (link_status.is_lag_known, link_status.oldest_missing_age) =
+            (!self.assignments.is_empty(), Some(Duration::ZERO));
         let mut states = Vec::new();
         for (&id, connection) in &self.connections {
             let status = connection.core.status(now);
             link_status.lag_events += status.lag_events;
             link_status.lag_bytes += status.lag_bytes;
-            link_status.oldest_missing_age = link_status.oldest_missing_age.zip(status.oldest_missing_age).map(|(one, other)| one.max(other));
+            link_status.oldest_missing_age = link_status
+                .oldest_missing_age
+                .zip(status.oldest_missing_age)
+                .map(|(one, other)| one.max(other));
             link_status.faults.extend(status.faults);
             link_status.reconnect_count += status.reconnect_count;
             link_status.stall_count += status.stall_count;
@@ -548,7 +567,8 @@ impl Connections {
             }
         }
         let states_by_severity = [LinkState::Faulted, LinkState::Stalled, LinkState::Connecting];
-        link_status.state = states_by_severity.into_iter().find(|state| states.contains(state)).unwrap_or(LinkState::Live);
+        link_status.state =
+            states_by_severity.into_iter().find(|state| states.contains(state)).unwrap_or(LinkState::Live);
         link_status
     }
 }
@@ -556,7 +576,13 @@ impl Connections {
 impl Connection {
     fn new(core: LinkCore) -> Self {
         let zero = Timestamp(0);
-        Self { core, state: ConnectionState::Closed(zero), last_progress_at: zero, last_used_at: zero, consecutive_failures: 0 }
+        Self {
+            core,
+            state: ConnectionState::Closed(zero),
+            last_progress_at: zero,
+            last_used_at: zero,
+            consecutive_failures: 0,
+        }
     }
 }
 

@@ -8,11 +8,15 @@ use meridian_types::LeaderEpoch;
 use proptest::prelude::*;
 
 use super::*;
-use crate::tests_support::{chain_hash_at, build_log, source_mark, shard};
+use crate::tests_support::{build_log, chain_hash_at, shard, source_mark};
 
 const CREDIT_BUDGET_BYTES: u64 = 4_000;
-const CONFIG: LinkConfig =
-    LinkConfig { credit_bytes: CREDIT_BUDGET_BYTES, stall_timeout_ms: 10_000, retry_delay_ms: 200, hosting_incarnation: 1 };
+const CONFIG: LinkConfig = LinkConfig {
+    credit_bytes: CREDIT_BUDGET_BYTES,
+    stall_timeout_ms: 10_000,
+    retry_delay_ms: 200,
+    hosting_incarnation: 1,
+};
 const FRAME_COUNT: u64 = 40;
 
 /// A node at the other end of a connection.
@@ -50,7 +54,9 @@ impl Fixture {
         let mut fixture = Self {
             link: Connections::new(CONFIG, NodeId(0)),
             now_ms: 1_000_000_000,
-            logs: (0..holders.len()).map(|index| build_log(shard(index as u16), 1, FRAME_COUNT, 60)).collect(),
+            logs: (0..holders.len())
+                .map(|index| build_log(shard(index as u16), 1, FRAME_COUNT, 60))
+                .collect(),
             holders: holders.iter().map(|nodes| nodes.iter().copied().collect()).collect(),
             holder_hints: None,
             sources: BTreeMap::new(),
@@ -87,8 +93,8 @@ impl Fixture {
                     self.dial_history.push((self.now_ms, node));
                 }
                 ConnectionsEffect::Close(node) => {
-                    let was_open =
-                        self.dialling_nodes.remove(&node) | self.sources.remove(&ConnectionId::Extra(node)).is_some();
+                    let was_open = self.dialling_nodes.remove(&node)
+                        | self.sources.remove(&ConnectionId::Extra(node)).is_some();
                     assert!(was_open, "{node} is closed already");
                     self.discard_messages(ConnectionId::Extra(node));
                 }
@@ -188,7 +194,8 @@ impl Fixture {
     /// Completes all pending connection attempts.
     fn open_all(&mut self) {
         while let Some(node) = self.dialling_nodes.pop_first() {
-            self.sources.insert(ConnectionId::Extra(node), FakeSource { node: node.0, ..FakeSource::default() });
+            self.sources
+                .insert(ConnectionId::Extra(node), FakeSource { node: node.0, ..FakeSource::default() });
             self.step(ConnectionsInput::Connected(ConnectionId::Extra(node)));
         }
     }
@@ -196,9 +203,8 @@ impl Fixture {
     /// Discards a connection's undelivered messages.
     fn discard_messages(&mut self, id: ConnectionId) {
         self.inbox.retain(|input| match input {
-            ConnectionsInput::Received(other_id, _) | ConnectionsInput::Rejected { connection: other_id, .. } => {
-                *other_id != id
-            }
+            ConnectionsInput::Received(other_id, _)
+            | ConnectionsInput::Rejected { connection: other_id, .. } => *other_id != id,
             _ => true,
         });
     }
@@ -223,7 +229,9 @@ impl Fixture {
                 let Some(source) = self.sources.get_mut(&id).filter(|source| source.credit_bytes > 0) else {
                     break;
                 };
-                let Some(next_seq) = source.next_seq_by_shard.get_mut(&shard).filter(|next_seq| **next_seq <= FRAME_COUNT) else {
+                let Some(next_seq) =
+                    source.next_seq_by_shard.get_mut(&shard).filter(|next_seq| **next_seq <= FRAME_COUNT)
+                else {
                     continue;
                 };
                 let frame = self.logs[usize::from(shard.no.0)][*next_seq as usize - 1].clone();
@@ -294,12 +302,16 @@ impl Fixture {
                 "{shard} is on one connection, and on that where it should be"
             );
         }
-        let allotted: u64 = self.link.connections.values().map(|connection| connection.core.allotted_credit_bytes()).sum();
+        let allotted: u64 =
+            self.link.connections.values().map(|connection| connection.core.allotted_credit_bytes()).sum();
         assert!(allotted <= CREDIT_BUDGET_BYTES, "{allotted} bytes are allotted");
         // Unused credit plus unstored bytes may exceed the budget by one frame per connection.
         let unused_credit: i64 = self.sources.values().map(|source| source.credit_bytes.max(0)).sum();
-        let pending_bytes: u64 =
-            self.mirror_seqs.iter().map(|(appended, durable)| (appended - durable) * self.frame_bytes()).sum();
+        let pending_bytes: u64 = self
+            .mirror_seqs
+            .iter()
+            .map(|(appended, durable)| (appended - durable) * self.frame_bytes())
+            .sum();
         let limit = CREDIT_BUDGET_BYTES + self.frame_bytes() * self.link.connections.len() as u64;
         assert!(
             unused_credit as u64 + pending_bytes <= limit,
@@ -345,7 +357,10 @@ fn fetches_each_shard_from_holder_without_reconnecting() {
     let mut fixture = Fixture::new(&[&[1], &[2], &[3], &[4], &[2]]);
     let elapsed_ms = fixture.run_until_caught_up();
     assert_eq!(fixture.dial_history.len(), 3, "a connection to each other node");
-    assert_eq!((fixture.reconnects, fixture.status().reconnect_count, fixture.status().stall_count), (0, 0, 0));
+    assert_eq!(
+        (fixture.reconnects, fixture.status().reconnect_count, fixture.status().stall_count),
+        (0, 0, 0)
+    );
     assert_eq!((fixture.status().extra_connections, fixture.status().state), (3, LinkState::Live));
     assert_eq!(fixture.status().stalled_time, Duration::ZERO, "in {elapsed_ms} ms");
     assert_eq!(
@@ -369,7 +384,14 @@ fn splits_credit_and_reclaims_it_from_idle_connections() {
     fixture.deliver_messages();
     let allotted = |fixture: &Fixture, id| fixture.link.connections[&id].core.allotted_credit_bytes();
     let ids = [ConnectionId::Main, ConnectionId::Extra(NodeId(2)), ConnectionId::Extra(NodeId(3))];
-    assert_eq!(ids.map(|id| allotted(&fixture, id)), [CREDIT_BUDGET_BYTES - 2 * (CREDIT_BUDGET_BYTES / 3), CREDIT_BUDGET_BYTES / 3, CREDIT_BUDGET_BYTES / 3]);
+    assert_eq!(
+        ids.map(|id| allotted(&fixture, id)),
+        [
+            CREDIT_BUDGET_BYTES - 2 * (CREDIT_BUDGET_BYTES / 3),
+            CREDIT_BUDGET_BYTES / 3,
+            CREDIT_BUDGET_BYTES / 3
+        ]
+    );
     assert!(ids.iter().all(|id| fixture.sources[id].credit_bytes > 0), "a frame passes on any");
     // All shards move to the main connection's node.
     fixture.run_until_caught_up();
@@ -435,7 +457,10 @@ fn detects_stalled_connection_without_reconnecting_others() {
     }
     assert_eq!((fixture.status().stall_count, fixture.dial_history.len()), (0, 1));
     let stalled_time = fixture.status().stalled_time;
-    assert!(stalled_time >= Duration::from_millis(9_800) && stalled_time <= Duration::from_secs(10), "{stalled_time:?}");
+    assert!(
+        stalled_time >= Duration::from_millis(9_800) && stalled_time <= Duration::from_secs(10),
+        "{stalled_time:?}"
+    );
     assert!(fixture.status().state != LinkState::Faulted);
 }
 
@@ -532,7 +557,10 @@ fn shard_stays_faulted_after_moving_to_another_connection() {
         fixture.advance(100);
     }
     assert_eq!((fixture.connection_of(1), fixture.status().faults.len()), (ConnectionId::Main, 1));
-    assert!(!fixture.sources[&ConnectionId::Main].next_seq_by_shard.contains_key(&shard), "the shard is not fetched");
+    assert!(
+        !fixture.sources[&ConnectionId::Main].next_seq_by_shard.contains_key(&shard),
+        "the shard is not fetched"
+    );
     assert_eq!(fixture.status().stalled_time, Duration::ZERO, "of what is faulted nothing is awaited");
 }
 

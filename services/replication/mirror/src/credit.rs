@@ -50,7 +50,8 @@ impl Credit {
 
     /// Clamps the time of the pending withdrawal after the clock has jumped back.
     pub fn handle_clock_regression(&mut self, now: Timestamp) {
-        self.pending_withdrawal = self.pending_withdrawal.map(|(requested_at, bytes)| (requested_at.min(now), bytes));
+        self.pending_withdrawal =
+            self.pending_withdrawal.map(|(requested_at, bytes)| (requested_at.min(now), bytes));
     }
 
     /// Resets the granted credit when a connection opens or closes. `buffered_bytes` still count until they are
@@ -104,7 +105,9 @@ impl Credit {
 
     /// Takes the credit to grant now, if it is positive and at least `min_bytes`.
     pub fn take_grant(&mut self, min_bytes: u64) -> Option<u64> {
-        let grant_bytes = u64::try_from(self.ungranted_bytes).ok().filter(|grant_bytes| *grant_bytes > 0 && *grant_bytes >= min_bytes)?;
+        let grant_bytes = u64::try_from(self.ungranted_bytes)
+            .ok()
+            .filter(|grant_bytes| *grant_bytes > 0 && *grant_bytes >= min_bytes)?;
         self.ungranted_bytes = 0;
         Some(grant_bytes)
     }

@@ -61,8 +61,9 @@ impl DurableMarks {
         let is_newer = {
             let mut marks_by_shard = self.marks.write();
             let stored_mark = marks_by_shard.entry(shard).or_default().entry(region.clone()).or_default();
-            let is_newer =
-                mark.incarnation_and_epoch > stored_mark.incarnation_and_epoch || (mark.incarnation_and_epoch == stored_mark.incarnation_and_epoch && mark.seq > stored_mark.seq);
+            let is_newer = mark.incarnation_and_epoch > stored_mark.incarnation_and_epoch
+                || (mark.incarnation_and_epoch == stored_mark.incarnation_and_epoch
+                    && mark.seq > stored_mark.seq);
             if is_newer {
                 *stored_mark = mark;
             }
@@ -103,7 +104,9 @@ impl DurableMarks {
                 marks.get(waiting.required_regions.saturating_sub(1)).is_some_and(|mark| mark >= seq)
             };
             ready_waiters.extend(
-                waiting.extract_if(..=(*highest_seq, u64::MAX), is_satisfied).map(|(_, waiting)| waiting.waiter),
+                waiting
+                    .extract_if(..=(*highest_seq, u64::MAX), is_satisfied)
+                    .map(|(_, waiting)| waiting.waiter),
             );
             if waiting.is_empty() {
                 registry.shards.remove(&shard);

@@ -68,9 +68,7 @@ pub enum FeedInput {
         frames: Result<Vec<Frame>, String>,
     },
     /// Send the shard positions (marks) that have advanced since they were last sent, or all of them as a heartbeat.
-    SendMarks {
-        include_unchanged: bool,
-    },
+    SendMarks { include_unchanged: bool },
 }
 
 /// An action that a [`Feed`] asks its driver to perform.
@@ -207,7 +205,8 @@ impl Feed {
                 }
             }
             FeedInput::Credit(bytes) => {
-                self.credit_bytes = self.credit_bytes.saturating_add(i64::try_from(bytes).unwrap_or(i64::MAX));
+                self.credit_bytes =
+                    self.credit_bytes.saturating_add(i64::try_from(bytes).unwrap_or(i64::MAX));
             }
             FeedInput::Withdraw(bytes) => {
                 self.pending_withdrawal = Some(self.pending_withdrawal.unwrap_or(0).saturating_add(bytes));
@@ -229,7 +228,8 @@ impl Feed {
             FeedInput::SendMarks { include_unchanged } => {
                 // Skip fetches whose chain hash is unverified, because sending a mark tells the mirror that the hash
                 // matches.
-                let verified_fetches = self.fetches.iter_mut().filter(|(_, fetch)| fetch.prev_chain_hash.is_none());
+                let verified_fetches =
+                    self.fetches.iter_mut().filter(|(_, fetch)| fetch.prev_chain_hash.is_none());
                 for (&shard, fetch) in verified_fetches {
                     if include_unchanged || fetch.sent_mark_seq != fetch.mark.seq {
                         fetch.sent_mark_seq = fetch.mark.seq;
@@ -247,7 +247,8 @@ impl Feed {
         }
         if let Some(bytes) = self.pending_withdrawal.take() {
             let returned_bytes = bytes.min(u64::try_from(self.credit_bytes).unwrap_or(0));
-            self.credit_bytes = self.credit_bytes.saturating_sub(i64::try_from(returned_bytes).unwrap_or(i64::MAX));
+            self.credit_bytes =
+                self.credit_bytes.saturating_sub(i64::try_from(returned_bytes).unwrap_or(i64::MAX));
             effects.push(FeedEffect::Withdrawn(returned_bytes));
         }
     }
@@ -353,7 +354,8 @@ impl Feed {
                 fetch.last_pushed_hlc = frames.last().map_or(fetch.last_pushed_hlc, |frame| frame.header.hlc);
                 let bytes: usize = frames.iter().map(Frame::encoded_len).sum();
                 // The last push may overdraw, because one frame can exceed the remaining credit.
-                self.credit_bytes = self.credit_bytes.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
+                self.credit_bytes =
+                    self.credit_bytes.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
                 effects.push(FeedEffect::Push { shard, frames });
             }
             Ok(_) => {
@@ -391,11 +393,15 @@ impl Feed {
         let is_live = |fetch: &ActiveFetch| fetch.mark.seq.0 - fetch.next_seq.0 < LIVE_LAG_FRAMES;
         let later_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) > last_shard);
         let earlier_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) <= last_shard);
-        let mut candidates =
-            later_fetches.chain(earlier_fetches).filter(|(_, fetch)| is_ready(fetch) && is_live(fetch) == live);
+        let mut candidates = later_fetches
+            .chain(earlier_fetches)
+            .filter(|(_, fetch)| is_ready(fetch) && is_live(fetch) == live);
         let round_robin = live || self.catch_up_reads.is_multiple_of(ROUND_ROBIN_EVERY_READS);
-        let next =
-            if round_robin { candidates.next() } else { candidates.min_by_key(|(_, fetch)| fetch.last_pushed_hlc) };
+        let next = if round_robin {
+            candidates.next()
+        } else {
+            candidates.min_by_key(|(_, fetch)| fetch.last_pushed_hlc)
+        };
         next.map(|(shard, _)| (*shard, round_robin))
     }
 
@@ -428,7 +434,8 @@ impl Feed {
                 self.round_robin_positions[usize::from(live)] = Some(shard);
             }
             self.catch_up_reads += u64::from(!live);
-            self.consecutive_live_reads = if live { self.consecutive_live_reads.saturating_add(1) } else { 0 };
+            self.consecutive_live_reads =
+                if live { self.consecutive_live_reads.saturating_add(1) } else { 0 };
             effects.push(FeedEffect::Read { shard, fetch_id, from, max_bytes });
         }
     }

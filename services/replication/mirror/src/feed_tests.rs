@@ -3,7 +3,7 @@
 use meridian_storage::FrameHeader;
 
 use super::*;
-use crate::tests_support::{chain_hash_at, build_log, source_mark, shard};
+use crate::tests_support::{build_log, chain_hash_at, shard, source_mark};
 
 /// A feed whose lookups and reads are served from in-memory logs.
 struct Fixture {
@@ -75,8 +75,15 @@ impl Fixture {
     }
 
     fn fetch(&mut self, shard: ShardId, from_seq: u64, mark: SourceMark) -> Vec<FeedEffect> {
-        let prev_chain_hash = self.logs.get(&shard).map_or(ChainHash::GENESIS, |log| chain_hash_at(log, from_seq - 1));
-        self.step(FeedInput::Fetch { shard, from: Seq(from_seq), through: None, prev_chain_hash, mark: Some(mark) })
+        let prev_chain_hash =
+            self.logs.get(&shard).map_or(ChainHash::GENESIS, |log| chain_hash_at(log, from_seq - 1));
+        self.step(FeedInput::Fetch {
+            shard,
+            from: Seq(from_seq),
+            through: None,
+            prev_chain_hash,
+            mark: Some(mark),
+        })
     }
 }
 
@@ -155,7 +162,10 @@ fn rejects_fetch_with_diverged_chain() {
     let feed_effects = fixture.step(fetch);
     assert_eq!(rejections(&feed_effects), [(shard_a, RejectReason::ChainDiffers)]);
     assert!(pushed_frames(&feed_effects).is_empty());
-    assert!(fixture.step(FeedInput::Advanced(shard_a, source_mark(5))).is_empty(), "the shard is no longer fetched");
+    assert!(
+        fixture.step(FeedInput::Advanced(shard_a, source_mark(5))).is_empty(),
+        "the shard is no longer fetched"
+    );
 }
 
 #[test]
@@ -169,7 +179,10 @@ fn rejects_mirror_ahead_of_source_with_matching_reason() {
     );
     let leader_mark = SourceMark { is_origin_leader: true, ..source_mark(5) };
     assert_eq!(rejections(&fixture.fetch(shard_a, 7, leader_mark)), [(shard_a, RejectReason::OriginShorter)]);
-    assert!(rejections(&fixture.fetch(shard_a, 6, leader_mark)).is_empty(), "as much as the leader has is right");
+    assert!(
+        rejections(&fixture.fetch(shard_a, 6, leader_mark)).is_empty(),
+        "as much as the leader has is right"
+    );
     let fetch = FeedInput::Fetch {
         shard: shard(9),
         from: Seq(1),
@@ -183,7 +196,8 @@ fn rejects_mirror_ahead_of_source_with_matching_reason() {
 #[test]
 fn corruption_stops_only_affected_shard() {
     let (shard_a, shard_b) = (shard(0), shard(1));
-    let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 3, 10)), (shard_b, build_log(shard_b, 1, 3, 10))]);
+    let mut fixture =
+        Fixture::new([(shard_a, build_log(shard_a, 1, 3, 10)), (shard_b, build_log(shard_b, 1, 3, 10))]);
     fixture.fetch(shard_a, 1, source_mark(3));
     fixture.fetch(shard_b, 1, source_mark(3));
     fixture.defer_effects = true;
@@ -192,8 +206,11 @@ fn corruption_stops_only_affected_shard() {
         panic!("a read")
     };
     fixture.defer_effects = false;
-    let feed_effects =
-        fixture.step(FeedInput::Read { shard: damaged_shard, fetch_id, frames: Err("bits have flipped".into()) });
+    let feed_effects = fixture.step(FeedInput::Read {
+        shard: damaged_shard,
+        fetch_id,
+        frames: Err("bits have flipped".into()),
+    });
     let intact_shard = if damaged_shard == shard_a { shard_b } else { shard_a };
     assert_eq!(rejections(&feed_effects), [(damaged_shard, RejectReason::Damaged)]);
     assert_eq!(pushed_frames(&feed_effects).len(), 3);
@@ -253,7 +270,11 @@ fn carries_over_credit_overdraft() {
     let mut received_frames = 1;
     for _ in 0..30 {
         let feed_effects = fixture.step(FeedInput::Credit(frame_bytes));
-        assert_eq!(pushed_frames(&feed_effects).len(), 1, "never more on its way than a frame over the credit");
+        assert_eq!(
+            pushed_frames(&feed_effects).len(),
+            1,
+            "never more on its way than a frame over the credit"
+        );
         received_frames += 1;
     }
     assert_eq!(fixture.feed.fetches[&shard_a].next_seq, Seq(received_frames + 1));
@@ -264,7 +285,11 @@ fn prioritises_live_shards_without_starving_others() {
     let (lagging_shard, second_lagging_shard, live_shard) = (shard(0), shard(1), shard(2));
     let frame_count = 2000;
     let long_log = |s| (s, build_log(s, 1, frame_count, 1000));
-    let mut fixture = Fixture::new([long_log(lagging_shard), long_log(second_lagging_shard), (live_shard, build_log(live_shard, 1, 3000, 10))]);
+    let mut fixture = Fixture::new([
+        long_log(lagging_shard),
+        long_log(second_lagging_shard),
+        (live_shard, build_log(live_shard, 1, 3000, 10)),
+    ]);
     fixture.fetch(lagging_shard, 1, source_mark(frame_count));
     fixture.fetch(second_lagging_shard, 1, source_mark(frame_count));
     fixture.fetch(live_shard, 1, source_mark(1));
@@ -281,7 +306,9 @@ fn prioritises_live_shards_without_starving_others() {
         fixture.feed.step(FeedInput::Advanced(live_shard, source_mark(i)), &mut feed_effects);
         assert!(feed_effects.is_empty(), "one read at a time");
         fixture.defer_effects = true;
-        let FeedEffect::Read { shard, fetch_id, from: from_seq, .. } = read.unwrap() else { panic!("a read") };
+        let FeedEffect::Read { shard, fetch_id, from: from_seq, .. } = read.unwrap() else {
+            panic!("a read")
+        };
         let log = &fixture.logs[&shard];
         let frames = log[from_seq.0 as usize - 1..from_seq.0 as usize].to_vec();
         fixture.step(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
@@ -318,28 +345,45 @@ fn reads_two_shards_concurrently_if_credit_allows() {
         };
         fixture.deferred_effects.iter().filter_map(read).collect::<Vec<_>>()
     };
-    assert_eq!(reads(&fixture_with_credit(6 * frame_bytes)), [(shard_a, 4 * frame_bytes)], "a frame of six may come");
-    assert_eq!(reads(&fixture_with_credit(7 * frame_bytes)), [(shard_a, 4 * frame_bytes), (shard_b, frame_bytes)]);
+    assert_eq!(
+        reads(&fixture_with_credit(6 * frame_bytes)),
+        [(shard_a, 4 * frame_bytes)],
+        "a frame of six may come"
+    );
+    assert_eq!(
+        reads(&fixture_with_credit(7 * frame_bytes)),
+        [(shard_a, 4 * frame_bytes), (shard_b, frame_bytes)]
+    );
     let mut fixture = fixture_with_credit(AMPLE_CREDIT_BYTES);
-    assert_eq!(reads(&fixture), [(shard_a, 4 * frame_bytes), (shard_b, 4 * frame_bytes)], "and no more than two");
+    assert_eq!(
+        reads(&fixture),
+        [(shard_a, 4 * frame_bytes), (shard_b, 4 * frame_bytes)],
+        "and no more than two"
+    );
     // The second read completes first, and the waiting shard is read next.
     let FeedEffect::Read { shard: second_shard, fetch_id, .. } = fixture.deferred_effects.remove(1) else {
         panic!("a read")
     };
     let frames = fixture.logs[&second_shard][..4].to_vec();
     fixture.step(FeedInput::Read { shard: second_shard, fetch_id, frames: Ok(frames) });
-    assert_eq!(reads(&fixture).iter().map(|(s, _)| *s).collect::<Vec<_>>(), [shard_a, shard_c], "never two of one shard");
+    assert_eq!(
+        reads(&fixture).iter().map(|(s, _)| *s).collect::<Vec<_>>(),
+        [shard_a, shard_c],
+        "never two of one shard"
+    );
     // A credit withdrawal is answered only after both reads finish, and no new read starts until then.
     let feed_effects = fixture.step(FeedInput::Withdraw(frame_bytes));
     assert!(feed_effects.is_empty());
     fixture.deferred_effects.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
     for remaining_reads in [1, 0] {
-        let FeedEffect::Read { shard, fetch_id, from: from_seq, .. } = fixture.deferred_effects.remove(0) else {
+        let FeedEffect::Read { shard, fetch_id, from: from_seq, .. } = fixture.deferred_effects.remove(0)
+        else {
             panic!("a read")
         };
         let frames = fixture.logs[&shard][from_seq.0 as usize - 1..][..2].to_vec();
         fixture.step(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
-        let is_credit_returned = fixture.deferred_effects.iter().any(|effect| matches!(effect, FeedEffect::Withdrawn(_)));
+        let is_credit_returned =
+            fixture.deferred_effects.iter().any(|effect| matches!(effect, FeedEffect::Withdrawn(_)));
         assert_eq!(is_credit_returned, remaining_reads == 0);
     }
     assert_eq!(reads(&fixture).len(), 2, "and then on");
@@ -375,7 +419,8 @@ fn prioritises_oldest_backlog_without_starving_others() {
 #[test]
 fn sends_marks_on_change_and_on_heartbeat() {
     let (shard_a, shard_b) = (shard(0), shard(1));
-    let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 9, 10)), (shard_b, build_log(shard_b, 1, 9, 10))]);
+    let mut fixture =
+        Fixture::new([(shard_a, build_log(shard_a, 1, 9, 10)), (shard_b, build_log(shard_b, 1, 9, 10))]);
     fixture.fetch(shard_a, 1, source_mark(4));
     fixture.fetch(shard_b, 1, source_mark(4));
     assert!(
@@ -384,7 +429,9 @@ fn sends_marks_on_change_and_on_heartbeat() {
     );
     fixture.step(FeedInput::Advanced(shard_b, source_mark(6)));
     let feed_effects = fixture.step(FeedInput::SendMarks { include_unchanged: false });
-    assert!(matches!(feed_effects[..], [FeedEffect::Mark(shard_id, sent)] if shard_id == shard_b && sent.seq == Seq(6)));
+    assert!(
+        matches!(feed_effects[..], [FeedEffect::Mark(shard_id, sent)] if shard_id == shard_b && sent.seq == Seq(6))
+    );
     assert!(fixture.step(FeedInput::SendMarks { include_unchanged: false }).is_empty());
     assert_eq!(fixture.step(FeedInput::SendMarks { include_unchanged: true }).len(), 2);
 }
@@ -392,7 +439,8 @@ fn sends_marks_on_change_and_on_heartbeat() {
 #[test]
 fn rejects_active_fetch_when_replica_is_removed() {
     let (shard_a, shard_b) = (shard(0), shard(1));
-    let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 9, 50)), (shard_b, build_log(shard_b, 1, 9, 50))]);
+    let mut fixture =
+        Fixture::new([(shard_a, build_log(shard_a, 1, 9, 50)), (shard_b, build_log(shard_b, 1, 9, 50))]);
     fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
     fixture.fetch(shard_a, 1, source_mark(5));
     fixture.fetch(shard_b, 1, source_mark(5));
@@ -402,7 +450,10 @@ fn rejects_active_fetch_when_replica_is_removed() {
     fixture.step(FeedInput::Advanced(shard_a, source_mark(9)));
     let feed_effects = fixture.step(FeedInput::ReplicaRemoved(shard_a));
     let is_rejection = |effect: &FeedEffect| matches!(effect, FeedEffect::Reject { shard, reason: RejectReason::UnknownShard, last_seq: Seq(9), .. } if *shard == shard_a);
-    assert!(fixture.deferred_effects.iter().chain(&feed_effects).any(is_rejection), "the link turns to another node");
+    assert!(
+        fixture.deferred_effects.iter().chain(&feed_effects).any(is_rejection),
+        "the link turns to another node"
+    );
     assert_eq!(fixture.feed.fetched_shards().collect::<Vec<_>>(), [shard_b], "the other is still fed");
     fixture.deferred_effects.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
     assert!(fixture.run_deferred().is_empty(), "what was read meanwhile goes nowhere");
@@ -432,7 +483,11 @@ fn returns_unused_credit_after_reads_finish() {
     fixture.step(FeedInput::Advanced(shard_a, source_mark(9)));
     assert!(fixture.step(FeedInput::Withdraw(9 * frame_bytes)).is_empty());
     let feed_effects = fixture.run_deferred();
-    assert_eq!((pushed_frames(&feed_effects).len(), withdrawn_bytes(&feed_effects)), (2, Some(0)), "all of it is used");
+    assert_eq!(
+        (pushed_frames(&feed_effects).len(), withdrawn_bytes(&feed_effects)),
+        (2, Some(0)),
+        "all of it is used"
+    );
     assert!(
         pushed_frames(&fixture.step(FeedInput::Credit(frame_bytes))).len() == 1,
         "and what comes is used again"

@@ -52,7 +52,8 @@ impl FrameAges {
     fn merge_closest(&mut self, now: Timestamp) {
         let merge_cost = |index: &usize| {
             let (earlier, later) = (self.observations[*index], self.observations[*index + 1]);
-            let span_ms = later.observed_at.0.saturating_sub(earlier.last_absent_at.unwrap_or(earlier.observed_at).0);
+            let span_ms =
+                later.observed_at.0.saturating_sub(earlier.last_absent_at.unwrap_or(earlier.observed_at).0);
             span_ms.saturating_mul(1_000) / (now.0.saturating_sub(later.observed_at.0) + 1_000)
         };
         let Some(index) = (1..self.observations.len() - 1).min_by_key(merge_cost) else { return };
@@ -64,7 +65,8 @@ impl FrameAges {
     /// Returns the log's end at the first observation, or `None` if there has been none.
     pub fn initial_end_seq(&self) -> Option<Seq> {
         self.last_observed_at?;
-        let first_observation = self.observations.front().filter(|observation| observation.last_absent_at.is_none());
+        let first_observation =
+            self.observations.front().filter(|observation| observation.last_absent_at.is_none());
         Some(first_observation.map_or(Seq::ZERO, |observation| observation.last_seq))
     }
 
@@ -74,7 +76,9 @@ impl FrameAges {
         let index = self.observations.partition_point(|observation| observation.last_seq < seq);
         let ms_since = |time: Timestamp| now.0.saturating_sub(time.0);
         let (min_age_ms, max_age_ms) = match self.observations.get(index) {
-            Some(observation) => (ms_since(observation.observed_at), observation.last_absent_at.map(ms_since)),
+            Some(observation) => {
+                (ms_since(observation.observed_at), observation.last_absent_at.map(ms_since))
+            }
             // The frame arrived after the last observation.
             None => (0, self.last_observed_at.map(ms_since)),
         };

@@ -34,7 +34,9 @@ pub fn split_frames(mut bytes: Bytes, announced: u32) -> Result<Vec<Frame>, Fram
     while !bytes.is_empty() {
         let frame_bytes = FrameHeader::decode(&bytes)?.frame_len();
         if bytes.len() < frame_bytes {
-            return Err(FrameError::Short { have: bytes.len(), need: frame_bytes.max(FRAME_HEADER_BYTES) }.into());
+            return Err(
+                FrameError::Short { have: bytes.len(), need: frame_bytes.max(FRAME_HEADER_BYTES) }.into()
+            );
         }
         frames.push(Frame::parse(bytes.split_to(frame_bytes))?);
     }
@@ -49,7 +51,8 @@ pub fn split_frames(mut bytes: Bytes, announced: u32) -> Result<Vec<Frame>, Fram
 pub fn is_contiguous(frames: &[Frame], shard: ShardId, first_seq: Seq) -> bool {
     let mut expected_seq = first_seq;
     frames.iter().all(|Frame { header, .. }| {
-        let is_next = header.seq == expected_seq || header.seq < expected_seq && expected_seq <= header.last_seq();
+        let is_next =
+            header.seq == expected_seq || header.seq < expected_seq && expected_seq <= header.last_seq();
         expected_seq = header.last_seq().next();
         is_next && header.shard_id() == shard
     })

@@ -119,7 +119,8 @@ impl GapFillWorker {
     fn spawn(filler: Arc<GapFiller>, mirror: ShardHandle) -> Self {
         let (batches, mut receiver) = mpsc::unbounded_channel::<FrameBatch>();
         let worker_loop = async move {
-            let mut cache = MissingCache { missing_frames: MissingFrames::default(), expires_at: Instant::now() };
+            let mut cache =
+                MissingCache { missing_frames: MissingFrames::default(), expires_at: Instant::now() };
             loop {
                 let batch = tokio::select! {
                     batch = receiver.recv() => batch,
@@ -198,12 +199,17 @@ impl GapFiller {
             mirror.mirror(epoch, vec![checkpoint]).await;
             return None;
         };
-        let sources =
-            if self.dropped_handler.are_frames_needed(shard, dropped_run).await { (self.nodes)() } else { Vec::new() };
+        let sources = if self.dropped_handler.are_frames_needed(shard, dropped_run).await {
+            (self.nodes)()
+        } else {
+            Vec::new()
+        };
         let mut search = FrameSearch::new(checkpoint, sources, cache.take());
         loop {
             let progress = mirror.progress();
-            progress.leader_epoch.filter(|leader_epoch| *leader_epoch == epoch && progress.fault.is_none())?;
+            progress
+                .leader_epoch
+                .filter(|leader_epoch| *leader_epoch == epoch && progress.fault.is_none())?;
             match search.next_step(progress.appended.next()) {
                 None => {
                     // Cache only on success: a response may be cut short when the leadership ends.
@@ -218,9 +224,11 @@ impl GapFiller {
                     // Wait until the frames received so far are applied, because until then they would count as
                     // missing.
                     let previous_seq = progress.appended;
-                    wait_until(&mut mirror.watch_progress(), epoch, |progress| progress.applied >= previous_seq)
-                        .await
-                        .then_some(())?;
+                    wait_until(&mut mirror.watch_progress(), epoch, |progress| {
+                        progress.applied >= previous_seq
+                    })
+                    .await
+                    .then_some(())?;
                     let (last_seq, dropped_run) =
                         (checkpoint.header.last_seq(), DroppedRun::from_checkpoint(&checkpoint).ok()?);
                     self.dropped_handler.report_skipped(shard, dropped_run, unreachable_regions).await;
@@ -297,8 +305,9 @@ async fn fetch_missing(
                     return outcome_or(QueryOutcome::Unreachable);
                 };
                 // Discard frames that were still in flight from an earlier fetch.
-                frames
-                    .retain(|frame| frame.header.shard_id() == mirror.id && frame.header.last_seq() >= next_seq);
+                frames.retain(|frame| {
+                    frame.header.shard_id() == mirror.id && frame.header.last_seq() >= next_seq
+                });
                 let mut consecutive_frames = Vec::new();
                 let mut dropped_checkpoint = None;
                 for frame in frames {

@@ -86,7 +86,9 @@ impl PeerHello {
                 ),
             ));
         }
-        if self.protocol_versions.start() > PEER_VERSIONS.end() || self.protocol_versions.end() < PEER_VERSIONS.start() {
+        if self.protocol_versions.start() > PEER_VERSIONS.end()
+            || self.protocol_versions.end() < PEER_VERSIONS.start()
+        {
             return Err(ApiError::new(
                 Reason::VersionUnsupported,
                 format!(

@@ -270,7 +270,10 @@ impl LinkCore {
         self.handle_clock_regression(now);
         let is_local_input = matches!(
             input,
-            LinkInput::Disconnected | LinkInput::MirrorChanged(..) | LinkInput::SetCreditShare(_) | LinkInput::Tick
+            LinkInput::Disconnected
+                | LinkInput::MirrorChanged(..)
+                | LinkInput::SetCreditShare(_)
+                | LinkInput::Tick
         );
         if !is_local_input {
             self.last_received_at = now;
@@ -443,9 +446,9 @@ impl LinkCore {
             mirrored.behind_since = None;
         }
         if self.connected {
-            let recently_reported = mirrored
-                .last_durable_report
-                .is_some_and(|(_, reported_at)| reported_at <= now && now.0 < reported_at.0 + DURABLE_REPORT_INTERVAL_MS);
+            let recently_reported = mirrored.last_durable_report.is_some_and(|(_, reported_at)| {
+                reported_at <= now && now.0 < reported_at.0 + DURABLE_REPORT_INTERVAL_MS
+            });
             if !recently_reported {
                 Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
             }
@@ -472,7 +475,10 @@ impl LinkCore {
         if should_report && let Some(epoch) = state.leader_epoch {
             mirrored.last_durable_report = Some((mirrored.state.durable_seq, now));
             let (seq, totals) = (mirrored.state.durable_seq, mirrored.state.totals);
-            out.push(LinkEffect::Durable(shard, DurableMark { seq, totals, incarnation_and_epoch: (incarnation, epoch) }));
+            out.push(LinkEffect::Durable(
+                shard,
+                DurableMark { seq, totals, incarnation_and_epoch: (incarnation, epoch) },
+            ));
         }
     }
 
@@ -514,7 +520,8 @@ impl LinkCore {
     /// Removes a shard from this connection. Returns `None` while it has buffered frames, because until they are stored
     /// the mirror's end is unknown and they use this connection's credit.
     pub(crate) fn detach(&mut self, shard: ShardId) -> Option<DetachedShard> {
-        let mirrored = self.shards.get(&shard).filter(|mirrored| mirrored.buffered_batches.is_empty()).is_some();
+        let mirrored =
+            self.shards.get(&shard).filter(|mirrored| mirrored.buffered_batches.is_empty()).is_some();
         let mirrored = mirrored.then(|| self.shards.remove(&shard)).flatten()?;
         Some(DetachedShard { mirrored, fault: self.faults.remove(&shard) })
     }
@@ -571,8 +578,8 @@ impl LinkCore {
     /// Returns each shard's wait state. `is_reachable` tells whether the link's source can be reached at all.
     pub(crate) fn wait_states(&self, is_reachable: bool) -> impl Iterator<Item = (ShardId, WaitState)> {
         self.shards.iter().map(move |(&shard, mirrored)| {
-            let is_streaming =
-                self.connected && matches!(mirrored.fetch_state, FetchState::Requested { pending_since: None, .. });
+            let is_streaming = self.connected
+                && matches!(mirrored.fetch_state, FetchState::Requested { pending_since: None, .. });
             let is_faulted = matches!(mirrored.fetch_state, FetchState::Faulted);
             let wait_state = if mirrored.state.leader_epoch.is_none() || is_faulted {
                 WaitState::Idle
@@ -600,7 +607,8 @@ impl LinkCore {
         };
         if let FetchState::Requested { next_seq, .. } = mirrored.fetch_state {
             // Frames from an earlier fetch may have been in flight when the new one was sent.
-            let duplicate_count = frames.iter().take_while(|frame| frame.header.last_seq() < next_seq).count();
+            let duplicate_count =
+                frames.iter().take_while(|frame| frame.header.last_seq() < next_seq).count();
             self.credit.release(total_bytes(&frames[..duplicate_count]));
             frames.drain(..duplicate_count);
         }
@@ -771,8 +779,10 @@ impl LinkCore {
             status.lag_events += lag.events;
             status.lag_bytes += lag.bytes;
             if lag.events > 0 {
-                status.oldest_missing_age =
-                    status.oldest_missing_age.zip(mirrored.lag_age(now)).map(|(oldest_age, shard_age)| oldest_age.max(shard_age));
+                status.oldest_missing_age = status
+                    .oldest_missing_age
+                    .zip(mirrored.lag_age(now))
+                    .map(|(oldest_age, shard_age)| oldest_age.max(shard_age));
             }
         }
         let is_stale = now.0 >= self.last_received_at.0 + STALE_AFTER_MS;

@@ -3,10 +3,14 @@
 use std::time::Duration;
 
 use super::*;
-use crate::tests_support::{chain_hash_at, build_log, source_mark, shard};
+use crate::tests_support::{build_log, chain_hash_at, shard, source_mark};
 
-const CONFIG: LinkConfig =
-    LinkConfig { credit_bytes: 8_000, stall_timeout_ms: 10_000, retry_delay_ms: 1_000, hosting_incarnation: 3 };
+const CONFIG: LinkConfig = LinkConfig {
+    credit_bytes: 8_000,
+    stall_timeout_ms: 10_000,
+    retry_delay_ms: 1_000,
+    hosting_incarnation: 3,
+};
 const EPOCH: LeaderEpoch = LeaderEpoch(2);
 
 /// A link with a simulated clock and a record of the credit it has granted.
@@ -132,7 +136,11 @@ fn fetches_from_end_of_each_mirror() {
     let mut fixture = Fixture::new();
     assert!(fixture.report_mirror(&log_a, 4, 2).is_empty(), "not connected");
     let out = fixture.step(LinkInput::Connected);
-    assert_eq!(fetches(&out), [(shard(0), 5, chain_hash_at(&log_a, 4))], "after what is appended, durable or not");
+    assert_eq!(
+        fetches(&out),
+        [(shard(0), 5, chain_hash_at(&log_a, 4))],
+        "after what is appended, durable or not"
+    );
     assert!(matches!(out[0], LinkEffect::Credit(8_000)));
     assert_eq!(
         fetches(&fixture.report_mirror(&log_b, 0, 0)),
@@ -169,7 +177,8 @@ fn appends_frames_in_order_exactly_once() {
     );
     let frames_with_gap = [log_a[6].clone(), log_a[8].clone()];
     assert!(appended_frames(&fixture.receive_frames(&frames_with_gap)).is_empty(), "with a hole inside");
-    let foreign_frames = LinkInput::Frames { shard: shard(0), frames: build_log(shard(7), 1, 7, 10)[6..].to_vec() };
+    let foreign_frames =
+        LinkInput::Frames { shard: shard(0), frames: build_log(shard(7), 1, 7, 10)[6..].to_vec() };
     assert!(appended_frames(&fixture.step(foreign_frames)).is_empty(), "another shard's");
     assert!(
         appended_frames(&fixture.receive_frames(&build_log(shard(5), 1, 1, 10))).is_empty(),
@@ -214,7 +223,11 @@ fn divergence_permanently_faults_only_its_shard() {
         assert_eq!(status.state, LinkState::Faulted);
         assert_eq!((status.faults[0].shard, status.faults[0].reason.name()), (shard(0), fault_name));
         assert!(appended_frames(&fixture.receive_frames(&log_a[5..7])).is_empty(), "nothing is appended");
-        assert_eq!(appended_frames(&fixture.receive_frames(&log_b[5..7])), log_b[5..7], "other shards continue");
+        assert_eq!(
+            appended_frames(&fixture.receive_frames(&log_b[5..7])),
+            log_b[5..7],
+            "other shards continue"
+        );
         // Nothing clears the fault: not a state report, time, a late message or a new connection.
         assert!(fetches(&fixture.report_mirror(&log_a, 5, 5)).is_empty());
         fixture.reject(shard(0), RejectReason::Behind);
@@ -278,7 +291,11 @@ fn damaged_source_does_not_count_as_stall() {
     }
     fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
-    assert_eq!(count_reconnects(&fixture.advance_clock(100, true)), 1, "but once it has agreed it owes what it has");
+    assert_eq!(
+        count_reconnects(&fixture.advance_clock(100, true)),
+        1,
+        "but once it has agreed it owes what it has"
+    );
 }
 
 #[test]
@@ -371,8 +388,12 @@ fn reports_durable_marks_and_repeats_them_on_reconnect() {
     let log_a = build_log(shard(0), 1, 9, 10);
     let mut fixture = Fixture::new();
     fixture.report_mirror(&log_a, 4, 3);
-    let expected_report =
-        |seq| (shard(0), DurableMark { seq: Seq(seq), totals: source_mark(seq).totals, incarnation_and_epoch: (3, EPOCH) });
+    let expected_report = |seq| {
+        (
+            shard(0),
+            DurableMark { seq: Seq(seq), totals: source_mark(seq).totals, incarnation_and_epoch: (3, EPOCH) },
+        )
+    };
     assert_eq!(
         durable_reports(&fixture.step(LinkInput::Connected)),
         [expected_report(3)],
@@ -386,7 +407,11 @@ fn reports_durable_marks_and_repeats_them_on_reconnect() {
     assert_eq!(durable_reports(&fixture.advance_clock(100, true)), [expected_report(4)]);
     assert!(durable_reports(&fixture.report_mirror(&log_a, 5, 4)).is_empty(), "appended is not durable");
     fixture.advance_clock(100, true);
-    assert_eq!(durable_reports(&fixture.report_mirror(&log_a, 6, 5)), [expected_report(5)], "at once after a while");
+    assert_eq!(
+        durable_reports(&fixture.report_mirror(&log_a, 6, 5)),
+        [expected_report(5)],
+        "at once after a while"
+    );
     fixture.step(LinkInput::Disconnected);
     assert_eq!(durable_reports(&fixture.report_mirror(&log_a, 6, 6)), []);
     assert_eq!(durable_reports(&fixture.step(LinkInput::Connected)), [expected_report(6)]);
@@ -569,12 +594,19 @@ fn reports_backlog_relative_to_source_mark() {
         (10, 100),
         "appended is not durable"
     );
-    assert_eq!(fixture.status().oldest_missing_age, Some(Duration::ZERO), "frame 20 was not there a moment ago");
+    assert_eq!(
+        fixture.status().oldest_missing_age,
+        Some(Duration::ZERO),
+        "frame 20 was not there a moment ago"
+    );
     fixture.step(LinkInput::Disconnected);
     assert_eq!(fixture.status().lag_events, 10, "what is known stays known");
     fixture.report_mirror(&log_a, 20, 20);
     let status = fixture.status();
-    assert_eq!((status.lag_events, status.lag_bytes, status.oldest_missing_age), (0, 0, Some(Duration::ZERO)));
+    assert_eq!(
+        (status.lag_events, status.lag_bytes, status.oldest_missing_age),
+        (0, 0, Some(Duration::ZERO))
+    );
 }
 
 #[test]
@@ -691,7 +723,8 @@ fn lag_age_is_independent_of_origin_clock() {
         fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
         assert_eq!(fixture.status().oldest_missing_age, Some(Duration::ZERO), "nothing is missing");
         fixture.advance_clock(100, true);
-        fixture.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(origin_time_ms << 16), ..source_mark(6) }));
+        fixture
+            .step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(origin_time_ms << 16), ..source_mark(6) }));
         fixture.advance_clock(2_000, true);
         let oldest_age = fixture.status().oldest_missing_age.expect("the frame's arrival was observed");
         assert!((2_000..=2_100).contains(&oldest_age.as_millis()), "{oldest_age:?}");
@@ -699,8 +732,12 @@ fn lag_age_is_independent_of_origin_clock() {
     // A frame that predates the link is aged by its own timestamp, unless that is impossible.
     for (written_at_ms, expected_age_ms) in [(400_000, Some(602_000)), (5_000_000, None)] {
         let mut fixture = Fixture::connected(&[(&log_a, 5)]);
-        fixture.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(written_at_ms << 16), ..source_mark(6) }));
+        fixture
+            .step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(written_at_ms << 16), ..source_mark(6) }));
         fixture.advance_clock(2_000, true);
-        assert_eq!(fixture.status().oldest_missing_age.map(|oldest_age| oldest_age.as_millis()), expected_age_ms);
+        assert_eq!(
+            fixture.status().oldest_missing_age.map(|oldest_age| oldest_age.as_millis()),
+            expected_age_ms
+        );
     }
 }

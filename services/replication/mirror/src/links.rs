@@ -135,8 +135,12 @@ impl Links {
         if link.watchers.get(&mirror.id).is_some_and(|(was_past, _)| *was_past == is_past_incarnation) {
             return;
         }
-        let watcher =
-            spawn_watcher(mirror.clone(), is_past_incarnation, self.is_placed_elsewhere.clone(), link.mirror_updates.clone());
+        let watcher = spawn_watcher(
+            mirror.clone(),
+            is_past_incarnation,
+            self.is_placed_elsewhere.clone(),
+            link.mirror_updates.clone(),
+        );
         if let Some((_, previous_watcher)) = link.watchers.insert(mirror.id, (is_past_incarnation, watcher)) {
             previous_watcher.abort();
         }
@@ -147,7 +151,10 @@ impl Links {
         self.links
             .lock()
             .iter()
-            .map(|(region, link)| LinkStatus { origin_region: Some(region.clone()), ..link.status.borrow().clone() })
+            .map(|(region, link)| LinkStatus {
+                origin_region: Some(region.clone()),
+                ..link.status.borrow().clone()
+            })
             .collect()
     }
 

@@ -73,7 +73,8 @@ impl Repairer {
         loop {
             let mut made_progress = false;
             for (shard, first_damaged_seq) in quarantine.first_damaged_per_shard() {
-                let (mut next_damaged_seq, mut remaining, mut reason) = (Some(first_damaged_seq), 0, String::new());
+                let (mut next_damaged_seq, mut remaining, mut reason) =
+                    (Some(first_damaged_seq), 0, String::new());
                 while let Some(seq) = next_damaged_seq {
                     let resume_seq = match self.repair(shard, seq).await {
                         Ok(next_seq) => {
@@ -129,8 +130,11 @@ impl Repairer {
             }
             match self.fetch_range(&source, &range).await {
                 Ok(verified_frames) => {
-                    let count =
-                        self.shard_host.store_repaired(verified_frames).await.map_err(|error| error.to_string())?;
+                    let count = self
+                        .shard_host
+                        .store_repaired(verified_frames)
+                        .await
+                        .map_err(|error| error.to_string())?;
                     tracing::warn!(%shard, %first, %last, count, node = %source.node, region = %source.region, "repaired damaged frames");
                     return Ok(Seq(first.0 + count));
                 }

@@ -55,7 +55,8 @@ impl MissingFrames {
     fn cached_outcome(&self, node: NodeId, next_seq: Seq) -> Option<QueryOutcome> {
         match self.0.get(&node)? {
             MissingRange::Dropped(checkpoint) => {
-                let is_covered = checkpoint.header.seq <= next_seq && next_seq <= checkpoint.header.last_seq();
+                let is_covered =
+                    checkpoint.header.seq <= next_seq && next_seq <= checkpoint.header.last_seq();
                 is_covered.then(|| QueryOutcome::Dropped(checkpoint.clone()))
             }
             MissingRange::From(first_seq) => (*first_seq <= next_seq).then_some(QueryOutcome::NotFound),
@@ -84,7 +85,8 @@ impl FrameSearch {
     /// sources, the whole range is skipped.
     pub fn new(checkpoint: Frame, sources: Vec<Source>, missing_frames: MissingFrames) -> Self {
         let (responded_regions, unreachable_regions) = Default::default();
-        let (shortest_checkpoint, unqueried_sources, first_seq) = (checkpoint.clone(), sources.clone(), checkpoint.header.seq);
+        let (shortest_checkpoint, unqueried_sources, first_seq) =
+            (checkpoint.clone(), sources.clone(), checkpoint.header.seq);
         Self {
             checkpoint,
             shortest_checkpoint,
@@ -124,7 +126,8 @@ impl FrameSearch {
                 None => return Some(SearchStep::Query(source)),
             }
         }
-        let unreachable_regions = self.unreachable_regions.difference(&self.responded_regions).cloned().collect();
+        let unreachable_regions =
+            self.unreachable_regions.difference(&self.responded_regions).cloned().collect();
         let skipped_checkpoint = std::mem::replace(&mut self.shortest_checkpoint, self.checkpoint.clone());
         self.unqueried_sources = self.sources.clone();
         Some(SearchStep::Skip(skipped_checkpoint, unreachable_regions))
@@ -227,7 +230,11 @@ mod tests {
                             QueryOutcome::Dropped(checkpoint(dropped_from, dropped_to))
                         }
                         NodeContents::AllBut(dropped_from, _) => {
-                            let end_seq = if next_seq < dropped_from { last_seq.min(dropped_from - 1) } else { last_seq };
+                            let end_seq = if next_seq < dropped_from {
+                                last_seq.min(dropped_from - 1)
+                            } else {
+                                last_seq
+                            };
                             received_seqs.extend(next_seq..=end_seq);
                             next_seq = end_seq + 1;
                             QueryOutcome::Delivered
@@ -241,7 +248,11 @@ mod tests {
                         checkpoint.header.seq.0 <= next_seq && next_seq <= last_seq,
                         "the mirror can continue after the checkpoint"
                     );
-                    skipped_ranges.push((next_seq, last_seq, unreachable_regions.iter().map(ToString::to_string).collect()));
+                    skipped_ranges.push((
+                        next_seq,
+                        last_seq,
+                        unreachable_regions.iter().map(ToString::to_string).collect(),
+                    ));
                     next_seq = last_seq + 1;
                 }
             }
@@ -298,10 +309,17 @@ mod tests {
         // The link delivers one frame between checkpoints. Only the unreachable node is queried again.
         for first_seq in [12, 22, 32] {
             let (_, queries, skipped_ranges) = search_for((first_seq, first_seq + 8), &nodes, missing);
-            assert_eq!((queries, skipped_ranges), (1, vec![(first_seq, first_seq + 8, unreachable_regions())]));
+            assert_eq!(
+                (queries, skipped_ranges),
+                (1, vec![(first_seq, first_seq + 8, unreachable_regions())])
+            );
         }
         let (received_seqs, _, skipped_ranges) = search_for((55, 70), &nodes, missing);
-        assert_eq!(skipped_ranges, [(55, 60, unreachable_regions())], "skips no further than a node reported");
+        assert_eq!(
+            skipped_ranges,
+            [(55, 60, unreachable_regions())],
+            "skips no further than a node reported"
+        );
         assert_eq!(received_seqs, BTreeSet::from_iter(61..=70));
     }
 }

@@ -161,7 +161,8 @@ impl FeedSession {
         loop {
             // Drain the inbox first, so that a long run of cached frames cannot starve it.
             for _ in 0..INBOX_CAPACITY {
-                let Some(input) = self.pending_responses.is_empty().then(|| inbox.try_recv().ok()).flatten() else {
+                let Some(input) = self.pending_responses.is_empty().then(|| inbox.try_recv().ok()).flatten()
+                else {
                     break;
                 };
                 self.step(input);
@@ -172,8 +173,8 @@ impl FeedSession {
                 self.step(input);
             }
             let is_idle = self.pending_responses.is_empty();
-            let accepts_requests =
-                self.pending_responses.len() < MAX_PENDING_RESPONSES && self.reads_in_flight() < MAX_CONCURRENT_READS;
+            let accepts_requests = self.pending_responses.len() < MAX_PENDING_RESPONSES
+                && self.reads_in_flight() < MAX_CONCURRENT_READS;
             tokio::select! {
                 permit = responses.reserve(), if !is_idle => {
                     let Ok(permit) = permit else { break };
@@ -294,8 +295,10 @@ impl FeedSession {
     ) {
         let (inputs, read_guard) = (self.inbox_sender.clone(), self.read_guard.clone());
         tokio::spawn(async move {
-            let confirmation = tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, handle.read_committed_mark()).await;
-            let is_origin_leader = matches!(confirmation, Ok(Ok(committed_seq)) if committed_seq < mirror_end);
+            let confirmation =
+                tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, handle.read_committed_mark()).await;
+            let is_origin_leader =
+                matches!(confirmation, Ok(Ok(committed_seq)) if committed_seq < mirror_end);
             let _ = inputs.send(fetch(Some(SourceMark { is_origin_leader, ..mark }))).await;
             drop(read_guard);
         });

@@ -43,8 +43,10 @@ impl SessionPool {
         self.unreachable_since.retain(|_, since| since.elapsed() < UNREACHABLE_BACKOFF);
         self.sessions.retain(|_, (_, last_used)| last_used.elapsed() < IDLE_TIMEOUT);
         if !self.has_dial_result(source) {
-            let mut sources_to_dial: Vec<&Source> =
-                other_sources.iter().filter(|other| *other != source && !self.has_dial_result(other)).collect();
+            let mut sources_to_dial: Vec<&Source> = other_sources
+                .iter()
+                .filter(|other| *other != source && !self.has_dial_result(other))
+                .collect();
             sources_to_dial.push(source);
             let dials = sources_to_dial.into_iter().map(|source| {
                 let dial = timeout(CONNECT_TIMEOUT, open_session(source));

@@ -91,7 +91,12 @@ mod tests {
         );
         assert_eq!(clock.stalled_time(), Duration::from_secs(8));
         clock.record_progress(shard(1));
-        simulate_waits(&mut clock, &[(1, WaitState::Idle, 0), (2, WaitState::AwaitingFrames, 0)], 9_100, 10_100);
+        simulate_waits(
+            &mut clock,
+            &[(1, WaitState::Idle, 0), (2, WaitState::AwaitingFrames, 0)],
+            9_100,
+            10_100,
+        );
         assert_eq!(clock.stalled_time(), Duration::from_secs(9), "the other shard is still stalled");
         simulate_waits(&mut clock, &[(2, WaitState::Idle, 0)], 10_100, 99_100);
         assert_eq!(clock.stalled_time(), Duration::from_secs(9));

@@ -144,12 +144,18 @@ mod tests {
         };
         assert!(direct_status.is_up_to_date());
         let relayed_status = LinkStatus { relay_region: RegionName::new("ap").ok(), ..direct_status.clone() };
-        let lagging_status = LinkStatus { oldest_missing_age: Some(MAX_IN_FLIGHT_AGE), ..direct_status.clone() };
+        let lagging_status =
+            LinkStatus { oldest_missing_age: Some(MAX_IN_FLIGHT_AGE), ..direct_status.clone() };
         let unknown_age = LinkStatus { oldest_missing_age: None, ..direct_status.clone() };
         assert!(
-            ![relayed_status, lagging_status, unknown_age, LinkStatus { is_lag_known: false, ..direct_status }]
-                .iter()
-                .any(LinkStatus::is_up_to_date)
+            ![
+                relayed_status,
+                lagging_status,
+                unknown_age,
+                LinkStatus { is_lag_known: false, ..direct_status }
+            ]
+            .iter()
+            .any(LinkStatus::is_up_to_date)
         );
     }
 }

@@ -105,7 +105,8 @@ impl LinkTask {
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let first_source = self.context.sources.next_source();
-        let mut main_dial: Option<MainDial> = Some(self.connect(first_source, Duration::ZERO, CONNECT_TIMEOUT));
+        let mut main_dial: Option<MainDial> =
+            Some(self.connect(first_source, Duration::ZERO, CONNECT_TIMEOUT));
         // Retries the direct connection to the origin while frames come through a relay.
         let mut origin_dial: Option<MainDial> = None;
         // Replaces a healthy main connection when it reaches its maximum age.
@@ -253,9 +254,12 @@ impl LinkTask {
             ConnectionId::Extra(node) => Some((*node, &outbound.source)),
             ConnectionId::Main => None,
         });
-        let all_extras = open_extras.chain(self.pending_dials.iter().map(|(node, (_, source))| (*node, source)));
-        let relay_nodes: Vec<NodeId> =
-            all_extras.filter(|(_, source)| !self.context.sources.is_direct(source)).map(|(node, _)| node).collect();
+        let all_extras =
+            open_extras.chain(self.pending_dials.iter().map(|(node, (_, source))| (*node, source)));
+        let relay_nodes: Vec<NodeId> = all_extras
+            .filter(|(_, source)| !self.context.sources.is_direct(source))
+            .map(|(node, _)| node)
+            .collect();
         for node in relay_nodes {
             self.context.connections.step(ConnectionsInput::Retire(node), now, effects);
         }
@@ -264,8 +268,8 @@ impl LinkTask {
     /// Returns an exponential backoff with full jitter, so that a recovering region is not dialled by all nodes at
     /// once.
     fn backoff(&self) -> Duration {
-        let max_delay =
-            MAX_BACKOFF.min(MIN_BACKOFF * 2u32.saturating_pow(self.context.sources.consecutive_failures().min(10)));
+        let max_delay = MAX_BACKOFF
+            .min(MIN_BACKOFF * 2u32.saturating_pow(self.context.sources.consecutive_failures().min(10)));
         rand::rng().random_range(MIN_BACKOFF / 2..=max_delay)
     }
 
@@ -287,10 +291,8 @@ impl LinkTask {
 
     /// Dials an extra connection to a node in the main connection's region.
     fn dial_extra(&mut self, node: NodeId, max_jitter: Duration) -> Option<ExtraDial> {
-        let source = self
-            .context
-            .sources
-            .node_in_same_region(&self.senders.get(&ConnectionId::Main)?.source, node)?;
+        let source =
+            self.context.sources.node_in_same_region(&self.senders.get(&ConnectionId::Main)?.source, node)?;
         self.dial_attempts += 1;
         let attempt = self.dial_attempts;
         self.pending_dials.insert(node, (attempt, source.clone()));
@@ -422,7 +424,11 @@ impl LinkTask {
                     } else {
                         let mut follow_ups = Vec::new();
                         let disconnect_reason = ConnectionsInput::Lost(ConnectionId::Extra(node));
-                        self.context.connections.step(disconnect_reason, self.context.clock.now(), &mut follow_ups);
+                        self.context.connections.step(
+                            disconnect_reason,
+                            self.context.clock.now(),
+                            &mut follow_ups,
+                        );
                         effects.extend(follow_ups);
                     }
                     continue;
@@ -447,7 +453,8 @@ impl LinkTask {
                 }
                 LinkEffect::Reconnect => {
                     // Do not return yet, because the effects for the other connections must still be executed.
-                    disconnect_reason = Some("the link made no progress although events are waiting".to_owned());
+                    disconnect_reason =
+                        Some("the link made no progress although events are waiting".to_owned());
                     continue;
                 }
                 LinkEffect::Fetch { shard, from_seq, chain_before } => Out::Fetch(v1::FetchShard {

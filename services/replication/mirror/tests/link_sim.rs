@@ -26,7 +26,10 @@ fn mirror_is_prefix_of_origin_and_catches_up() {
     }
     println!("{coverage:?}");
     if seed_count >= DEFAULT_SEED_COUNT {
-        assert!(coverage.mirrored_frames > seed_count * 20 && coverage.stale_events > seed_count, "{coverage:?}");
+        assert!(
+            coverage.mirrored_frames > seed_count * 20 && coverage.stale_events > seed_count,
+            "{coverage:?}"
+        );
         let crashes_and_cuts =
             [coverage.source_crashes, coverage.sink_crashes, coverage.connection_cuts, coverage.black_holes];
         let other_faults = [coverage.clock_jumps, coverage.lost_reads, coverage.stalls];
@@ -34,7 +37,10 @@ fn mirror_is_prefix_of_origin_and_catches_up() {
             crashes_and_cuts.into_iter().chain(other_faults).all(|occurrences| occurrences > seed_count / 10),
             "{coverage:?}"
         );
-        assert!(coverage.behind_rejections > 0 && coverage.credit_overdrafts > seed_count / 10, "{coverage:?}");
+        assert!(
+            coverage.behind_rejections > 0 && coverage.credit_overdrafts > seed_count / 10,
+            "{coverage:?}"
+        );
         let extra_connection_cases = [
             coverage.extra_connections_opened,
             coverage.extra_connections_lost,
@@ -42,7 +48,10 @@ fn mirror_is_prefix_of_origin_and_catches_up() {
             coverage.nodes_down,
             coverage.credit_withdrawals,
         ];
-        assert!(extra_connection_cases.into_iter().all(|occurrences| occurrences > seed_count / 10), "{coverage:?}");
+        assert!(
+            extra_connection_cases.into_iter().all(|occurrences| occurrences > seed_count / 10),
+            "{coverage:?}"
+        );
     }
 }
 
@@ -57,7 +66,10 @@ fn diverged_origin_faults_mirror_without_appending() {
     println!("{coverage:?}");
     if seed_count > 1 {
         assert_eq!(coverage.chain_differs + coverage.origin_shorter, seed_count);
-        assert!(coverage.chain_differs > seed_count / 10 && coverage.origin_shorter > seed_count / 10, "{coverage:?}");
+        assert!(
+            coverage.chain_differs > seed_count / 10 && coverage.origin_shorter > seed_count / 10,
+            "{coverage:?}"
+        );
     }
 }
 

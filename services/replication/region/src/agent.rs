@@ -141,7 +141,7 @@ impl RegionAgent {
                 self.last_heartbeats.insert(heartbeat.node, (heartbeat.clone(), now));
                 self.step(Input::Heartbeat(heartbeat));
             }
-            AgentEvent::Fenced { node, boot,  responses } => {
+            AgentEvent::Fenced { node, boot, responses } => {
                 self.step(Input::Fenced { node, boot, responses })
             }
             AgentEvent::ProposalFinished(true) => self.step(Input::StateChanged),
@@ -202,8 +202,15 @@ impl RegionAgent {
                 {
                     caught_up_learner = Some(learner);
                 }
-                let (shard, committed_in_epoch, durable_seq) = (handle.id, progress.is_settled, progress.durable);
-                led_shards.push(LeaderReport { shard, epoch, committed_in_epoch, durable_seq, caught_up_learner });
+                let (shard, committed_in_epoch, durable_seq) =
+                    (handle.id, progress.is_settled, progress.durable);
+                led_shards.push(LeaderReport {
+                    shard,
+                    epoch,
+                    committed_in_epoch,
+                    durable_seq,
+                    caught_up_learner,
+                });
             }
         }
         Heartbeat { node, boot, disk_full, led_shards }

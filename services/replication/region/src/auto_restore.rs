@@ -141,7 +141,8 @@ async fn execute_restore(
         ));
     }
     let state = catalog.state();
-    let (past_incarnations, unreachable_nodes) = survey_surviving_data(&state, &restore, non_members, NODE_RESPONSE_TIMEOUT).await;
+    let (past_incarnations, unreachable_nodes) =
+        survey_surviving_data(&state, &restore, non_members, NODE_RESPONSE_TIMEOUT).await;
     if !unreachable_nodes.is_empty() {
         return Err(format!(
             "nodes {} are unreachable and may have events that no other node has; start those nodes, or \

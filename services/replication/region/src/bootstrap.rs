@@ -191,7 +191,8 @@ pub async fn join_cluster(
     let mut last_logged_at: BTreeMap<String, Instant> = BTreeMap::new();
     let mut should_log = |message: &str| {
         last_logged_at.retain(|_, logged_at| logged_at.elapsed() < REMINDER_INTERVAL);
-        !last_logged_at.contains_key(message) && last_logged_at.insert(message.to_owned(), Instant::now()).is_none()
+        !last_logged_at.contains_key(message)
+            && last_logged_at.insert(message.to_owned(), Instant::now()).is_none()
     };
     let is_founder = plan.founders.iter().any(|founder| founder.id == local.node);
     let lowest_founder = plan.founders.iter().map(|founder| founder.id).min().unwrap_or(local.node);
@@ -238,7 +239,9 @@ pub async fn join_cluster(
                 )
             }
             (GreetingOutcome::AllConnected(_), None) => {
-                format!("all founders are connected: waiting for node {lowest_founder} to bootstrap the cluster")
+                format!(
+                    "all founders are connected: waiting for node {lowest_founder} to bootstrap the cluster"
+                )
             }
         });
         let wait_message = match (outcome, &veto) {
@@ -365,7 +368,8 @@ async fn greet_founders(
     local: &NodeIdentity,
     peers: &Arc<dyn PeerChannels>,
 ) -> Result<GreetingOutcome, BootstrapError> {
-    let other_founders: Vec<&Founder> = plan.founders.iter().filter(|founder| founder.id != local.node).collect();
+    let other_founders: Vec<&Founder> =
+        plan.founders.iter().filter(|founder| founder.id != local.node).collect();
     let responses = join_all(other_founders.iter().map(|founder| greet(local, peers, founder.id))).await;
     let mut disks = BTreeMap::from([(local.node, local.disk)]);
     let (mut is_unknown, mut missing_founders) = (false, BTreeMap::new());
@@ -511,8 +515,12 @@ pub async fn join_region(
             is_bootstrapper = should_bootstrap(local.node, &nodes, &statuses);
         }
         if is_bootstrapper {
-            let command =
-                Bootstrap { cluster: local.cluster, region: region.id, replication_factor: plan.replication_factor, nodes };
+            let command = Bootstrap {
+                cluster: local.cluster,
+                region: region.id,
+                replication_factor: plan.replication_factor,
+                nodes,
+            };
             if let Err(error) = placement.bootstrap(command, Duration::from_secs(10)).await {
                 tracing::warn!(%error, "the region's placement group is not bootstrapped yet; retrying");
             }
@@ -683,7 +691,13 @@ mod tests {
         assert!(would_bootstrap(5, &[(3, None), (4, None)]));
         assert!(!would_bootstrap(4, &[(3, Some(&[])), (5, Some(&[]))]), "the lowest lives");
         assert!(!would_bootstrap(5, &[(3, None), (4, Some(&[]))]));
-        assert!(!would_bootstrap(4, &[(3, None), (5, Some(&[3, 4, 5]))]), "it was founded before the lowest died");
-        assert!(!would_bootstrap(4, &[(3, None), (5, None), (9, Some(&[5, 8, 9]))]), "and others have come since");
+        assert!(
+            !would_bootstrap(4, &[(3, None), (5, Some(&[3, 4, 5]))]),
+            "it was founded before the lowest died"
+        );
+        assert!(
+            !would_bootstrap(4, &[(3, None), (5, None), (9, Some(&[5, 8, 9]))]),
+            "and others have come since"
+        );
     }
 }

@@ -30,7 +30,8 @@ impl ShardCatalog for CatalogShards {
 
     fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let state = self.catalog.state();
-        let region = state.region(self.local_origin.region).filter(|region| region.origin() == self.local_origin);
+        let region =
+            state.region(self.local_origin.region).filter(|region| region.origin() == self.local_origin);
         region.map(|region| region.past_shard_holders()).unwrap_or_default()
     }
 }

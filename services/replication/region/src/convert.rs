@@ -168,7 +168,11 @@ pub(crate) fn heartbeat_from_wire(heartbeat: &v1::NodeHeartbeat) -> Result<Heart
     })
 }
 
-pub(crate) fn fence_responses_to_wire(node: NodeId, boot: Boot, responses: &[FenceResponse]) -> v1::NodeFenced {
+pub(crate) fn fence_responses_to_wire(
+    node: NodeId,
+    boot: Boot,
+    responses: &[FenceResponse],
+) -> v1::NodeFenced {
     use v1::shard_fenced::Outcome;
     let responses = responses.iter().map(|response| v1::ShardFenced {
         shard: Some(response.shard.into()),
@@ -308,9 +312,10 @@ pub(crate) fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Re
             Code::OutOfSequence => {
                 Rejection::OutOfSequence { received: reject.got, expected: reject.expected }
             }
-            Code::PartitionsChanged => {
-                Rejection::PartitionsChanged { partitions: reject.expected as u32, is_next_in_sequence: reject.got != 0 }
-            }
+            Code::PartitionsChanged => Rejection::PartitionsChanged {
+                partitions: reject.expected as u32,
+                is_next_in_sequence: reject.got != 0,
+            },
             Code::Damaged => Rejection::Damaged,
             Code::Stopped | Code::Unspecified => return None,
         })),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_metadata::driver::{Config, Driver, Effect, Heartbeat, Input};
-use meridian_metadata::placement::{ChangeReplicaSet, Command, Placement, reply_from_bytes};
+use meridian_metadata::placement::{Command, Placement, PlacementChange, reply_from_bytes};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
 use v1::word::Word;
@@ -62,14 +62,15 @@ impl DriverRunner {
     }
 
     /// Logs one line, with the reason, for each leader that is about to lose shards.
-    fn log_new_elections(&self, placement: &Placement, changes: &[ChangeReplicaSet], now: Timestamp) {
+    fn log_new_elections(&self, placement: &Placement, changes: &[PlacementChange], now: Timestamp) {
         let mut shard_counts: BTreeMap<(NodeId, &str), usize> = BTreeMap::new();
         for change in changes {
-            if let ChangeReplicaSet::BeginEpoch { shard, .. } = change
+            if let PlacementChange::BeginEpoch { shard, .. } = change
                 && let Some(leader) = placement.shard(*shard).and_then(|row| row.leader())
             {
-                *shard_counts.entry((leader.node, self.driver.election_reason(placement, leader, now))).or_default() +=
-                    1;
+                *shard_counts
+                    .entry((leader.node, self.driver.election_reason(placement, leader, now)))
+                    .or_default() += 1;
             }
         }
         for ((leader, reason), shards) in shard_counts {
@@ -109,7 +110,7 @@ impl DriverRunner {
     }
 }
 
-async fn propose(region: Region, changes: Vec<ChangeReplicaSet>) {
+async fn propose(region: Region, changes: Vec<PlacementChange>) {
     let mut succeeded = true;
     for changes in changes.chunks(MAX_CHANGES_PER_COMMAND) {
         let command = Command { changes: changes.to_vec() }.to_bytes();
@@ -126,9 +127,9 @@ async fn propose(region: Region, changes: Vec<ChangeReplicaSet>) {
 }
 
 /// Logs one line for each election that placement accepted.
-fn log_elected(changes: &[ChangeReplicaSet], reply: &[u8]) {
+fn log_elected(changes: &[PlacementChange], reply: &[u8]) {
     for (change, outcome) in changes.iter().zip(reply_from_bytes(reply).unwrap_or_default()) {
-        if let (ChangeReplicaSet::Elect { shard, epoch, node, .. }, Ok(())) = (change, outcome) {
+        if let (PlacementChange::Elect { shard, epoch, node, .. }, Ok(())) = (change, outcome) {
             tracing::info!(%shard, leader = %node, epoch = epoch.0, "shard leader elected");
         }
     }

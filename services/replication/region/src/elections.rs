@@ -91,7 +91,8 @@ pub(crate) async fn sync_all_shards(region: &Region) {
         if !row.members.contains(&local_node) && row.learner != Some(local_node) {
             continue;
         }
-        let progress = region.0.shard_host.get().and_then(|host| host.get(shard)).map(|handle| handle.progress());
+        let progress =
+            region.0.shard_host.get().and_then(|host| host.get(shard)).map(|handle| handle.progress());
         let is_current = progress.is_some_and(|progress| {
             let current_epoch = progress.leader_epoch.or(progress.followed_leader.map(|(_, epoch)| epoch));
             current_epoch == Some(elected.epoch) || progress.promised_epoch > elected.epoch

@@ -66,7 +66,8 @@ impl FollowerFeed {
         let mut sent_committed_seq = Seq::ZERO;
         loop {
             let progress = watch.borrow_and_update().clone();
-            if progress.leader_epoch.is_none_or(|epoch| epoch < self.epoch) && progress.promised_epoch > self.epoch
+            if progress.leader_epoch.is_none_or(|epoch| epoch < self.epoch)
+                && progress.promised_epoch > self.epoch
             {
                 return;
             }

@@ -82,7 +82,15 @@ impl Gap {
         let (skipped_at, newest_received_at) = (Timestamp(gap.since_ms), Timestamp(gap.newest_ms));
         let early_drop = GapCause::DroppedEarly { period_start: Timestamp(gap.oldest_ms) };
         let cause = if gap.dropped_early { early_drop } else { GapCause::NeverReceived };
-        (start_offset < end_offset).then_some(Self { lane, start_offset, end_offset, skipped_at, newest_received_at, unreachable_regions, cause })
+        (start_offset < end_offset).then_some(Self {
+            lane,
+            start_offset,
+            end_offset,
+            skipped_at,
+            newest_received_at,
+            unreachable_regions,
+            cause,
+        })
     }
 
     /// Absorbs an overlapping or adjacent gap of the same lane.
@@ -133,9 +141,12 @@ impl GapRegistry {
         for mut gap in gaps {
             let lane = gap.lane;
             let adjacent_gaps = stored_gaps.range((lane, Offset::ZERO)..=(lane, gap.end_offset));
-            let is_mergeable = |other: &Gap| other.cause == gap.cause || other.start_offset == gap.start_offset;
-            let adjacent_gaps = adjacent_gaps.filter(|(_, other)| other.end_offset >= gap.start_offset && is_mergeable(other));
-            let adjacent_gaps: Vec<Offset> = adjacent_gaps.map(|((_, start_offset), _)| *start_offset).collect();
+            let is_mergeable =
+                |other: &Gap| other.cause == gap.cause || other.start_offset == gap.start_offset;
+            let adjacent_gaps = adjacent_gaps
+                .filter(|(_, other)| other.end_offset >= gap.start_offset && is_mergeable(other));
+            let adjacent_gaps: Vec<Offset> =
+                adjacent_gaps.map(|((_, start_offset), _)| *start_offset).collect();
             for start_offset in adjacent_gaps {
                 if let Some(other) = stored_gaps.remove(&(lane, start_offset)) {
                     gap.merge(other);

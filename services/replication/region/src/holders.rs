@@ -32,7 +32,12 @@ impl Region {
             live_peers.rotate_left(rotation);
         }
         let leader = row.leader().map(|elected| elected.node).filter(|leader| live_peers.contains(leader));
-        ReadableReplicas { is_locally_readable: self.serves_reads(shard), leader, live_peers, members: row.members.clone() }
+        ReadableReplicas {
+            is_locally_readable: self.serves_reads(shard),
+            leader,
+            live_peers,
+            members: row.members.clone(),
+        }
     }
 
     /// Whether the local replica can serve reads. Learners and replicas that have left the set cannot. A replica that

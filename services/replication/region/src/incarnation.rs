@@ -5,7 +5,11 @@ use meridian_metadata::CatalogHandle;
 use meridian_types::{Origin, RegionName};
 
 /// Waits until the region's origin differs from `local_origin`, and returns the new origin.
-pub async fn wait_until_restored(catalog: &CatalogHandle, region: &RegionName, local_origin: Origin) -> Origin {
+pub async fn wait_until_restored(
+    catalog: &CatalogHandle,
+    region: &RegionName,
+    local_origin: Origin,
+) -> Origin {
     let mut catalog_changes = catalog.watch_applied();
     loop {
         catalog_changes.mark_unchanged();

@@ -38,8 +38,8 @@ mod tests_support;
 pub use agent::RegionAgent;
 pub use auto_restore::{find_live_suspect, run_auto_restore, survey_surviving_data};
 pub use bootstrap::{
-    BootstrapError, ClusterPlan, Founder, join_cluster, join_region, build_peer_validator, report_feature_level,
-    wait_until_excluded,
+    BootstrapError, ClusterPlan, Founder, build_peer_validator, join_cluster, join_region,
+    report_feature_level, wait_until_excluded,
 };
 pub use catalog_members::reconcile_catalog_members;
 pub use catalog_shards::CatalogShards;

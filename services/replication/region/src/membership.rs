@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::{self, Catalog, NodeRow};
 use meridian_metadata::members::{DesiredMember, VoterPolicy};
-use meridian_metadata::placement::{ChangeReplicaSet, Command, JoinRequest, Placement, reply_from_bytes};
+use meridian_metadata::placement::{Command, JoinRequest, Placement, PlacementChange, reply_from_bytes};
 use meridian_metadata::reconcile::required_node_changes;
 use meridian_metadata::{CatalogHandle, DesiredMembersFn, PlacementHandle};
 use meridian_types::{Clock, NodeId, RegionName};
@@ -40,7 +40,11 @@ fn desired_members(
     Arc::new(move || compute_members(&region, &placement.state(), &catalog.state()))
 }
 
-fn compute_members(region: &RegionName, placement: &Placement, catalog: &Catalog) -> BTreeMap<NodeId, DesiredMember> {
+fn compute_members(
+    region: &RegionName,
+    placement: &Placement,
+    catalog: &Catalog,
+) -> BTreeMap<NodeId, DesiredMember> {
     let Some(region) = catalog.region_by_name(region).map(|row| row.id) else { return BTreeMap::new() };
     let joined_nodes = placement.nodes().map(|(node, row)| (node, &row.peer_address));
     let admitted_nodes = catalog.nodes().filter(|node| node.region == region && !is_too_old(placement, node));
@@ -74,7 +78,7 @@ async fn apply_due_changes(placement: PlacementHandle, catalog: CatalogHandle, c
         }
         let required_changes = required_node_changes(&catalog.state(), &placement.state(), &group_view);
         for change in required_changes.joins {
-            let ChangeReplicaSet::JoinNode(JoinRequest { node, .. }) = change else { continue };
+            let PlacementChange::JoinNode(JoinRequest { node, .. }) = change else { continue };
             match propose(&placement, change).await {
                 Ok(()) => {
                     tracing::info!(%node, "the node joined this region, using the addresses registered in the catalog")
@@ -87,8 +91,8 @@ async fn apply_due_changes(placement: PlacementHandle, catalog: CatalogHandle, c
         }
         for change in required_changes.removal_steps {
             let (node, step) = match change {
-                ChangeReplicaSet::Drain { node } => (node, "drained"),
-                ChangeReplicaSet::RemoveNode { node } => (node, "removed"),
+                PlacementChange::Drain { node } => (node, "drained"),
+                PlacementChange::RemoveNode { node } => (node, "removed"),
                 _ => continue,
             };
             match propose(&placement, change).await {
@@ -113,7 +117,7 @@ async fn apply_due_changes(placement: PlacementHandle, catalog: CatalogHandle, c
     }
 }
 
-async fn propose(placement: &PlacementHandle, change: ChangeReplicaSet) -> Result<(), String> {
+async fn propose(placement: &PlacementHandle, change: PlacementChange) -> Result<(), String> {
     let command = Command { changes: vec![change] }.to_bytes();
     let reply = placement.propose_bytes(command, PROPOSE_TIMEOUT).await.map_err(|error| error.to_string())?;
     let outcomes = reply_from_bytes(&reply).map_err(|error| error.to_string())?;
@@ -148,14 +152,20 @@ mod tests {
         let (mut state, mut placement) = (Catalog::default(), Placement::default());
         let founder = row(1, old_level);
         let cluster = meridian_types::ClusterUuid(founder.disk.0);
-        let (regions, nodes) = (vec![RegionRow::first_incarnation(region, region_name("eu"), 4)], vec![founder.clone()]);
+        let (regions, nodes) =
+            (vec![RegionRow::first_incarnation(region, region_name("eu"), 4)], vec![founder.clone()]);
         let genesis = Genesis { cluster, feature_level: old_level, regions, nodes };
         apply(&mut state, catalog::Change::Genesis(genesis));
         apply(&mut state, catalog::Change::RegisterNode(row(2, old_level)));
         let NodeRow { id: node, disk, peer_address, client_address, .. } = founder;
         let nodes = vec![JoinRequest { node, disk, peer_address, client_address }];
         placement
-            .apply_change(ChangeReplicaSet::Bootstrap(Bootstrap { cluster, region, replication_factor: 1, nodes }))
+            .apply_change(PlacementChange::Bootstrap(Bootstrap {
+                cluster,
+                region,
+                replication_factor: 1,
+                nodes,
+            }))
             .unwrap();
         let member_ids = |placement: &Placement, state: &Catalog| -> Vec<u32> {
             compute_members(&region_name("eu"), placement, state).into_keys().map(|node| node.0).collect()
@@ -170,7 +180,7 @@ mod tests {
             skipped_at: Timestamp(1),
             committed_at: None,
         };
-        for change in [ChangeReplicaSet::PutSkip(skip), ChangeReplicaSet::RemoveSkip(skip)] {
+        for change in [PlacementChange::PutSkip(skip), PlacementChange::RemoveSkip(skip)] {
             placement.apply_change(change).unwrap();
             assert_eq!(member_ids(&placement, &state), [1]);
         }

@@ -48,13 +48,20 @@ mod tests {
     fn uses_slowest_region_and_ignores_regions_without_nodes() {
         let mark = |region, incarnation, seq| {
             let incarnation_and_epoch = (incarnation, LeaderEpoch(3));
-            (region_name(region), DurableMark { seq: Seq(seq), incarnation_and_epoch, ..DurableMark::default() })
+            (
+                region_name(region),
+                DurableMark { seq: Seq(seq), incarnation_and_epoch, ..DurableMark::default() },
+            )
         };
         let min_seq = |catalog: &Catalog, marks: &[_]| min_mirrored_seq(catalog, RegionId(1), marks);
         let mut state = build_catalog(&["us", "eu", "ap"]);
         assert_eq!(min_seq(&state, &[mark("eu", 1, 9), mark("ap", 1, 5)]), Seq(5));
         assert_eq!(min_seq(&state, &[mark("eu", 1, 9)]), Seq::ZERO, "what it has is not known");
-        assert_eq!(min_seq(&state, &[mark("eu", 0, 9), mark("ap", 1, 5)]), Seq::ZERO, "of disks that are lost");
+        assert_eq!(
+            min_seq(&state, &[mark("eu", 0, 9), mark("ap", 1, 5)]),
+            Seq::ZERO,
+            "of disks that are lost"
+        );
         state.apply(Command::new(Timestamp(2), Change::RemoveNode(NodeId(3)))).unwrap();
         assert_eq!(min_seq(&state, &[mark("eu", 1, 9)]), Seq(9), "a region without nodes reads nothing");
         assert_eq!(min_seq(&build_catalog(&["us"]), &[]), Seq(u64::MAX), "there is no other");

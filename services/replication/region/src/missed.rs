@@ -42,13 +42,16 @@ impl GapStatus {
     /// Evaluates a gap against the retention of `local_region`.
     pub fn evaluate(gap: &Gap, state: &Catalog, local_region: RegionId, now: Timestamp) -> Self {
         let (retention, lane) = (state.retention_policy(gap.lane.stream, local_region), gap.lane);
-        let trim_offset =
-            retention.trim_cursor.as_ref().map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition));
+        let trim_offset = retention
+            .trim_cursor
+            .as_ref()
+            .map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition));
         if retention.deleted || trim_offset >= gap.end_offset {
             return Self::Obsolete;
         }
-        let is_expired =
-            retention.max_age.is_some_and(|age| now.0 >= gap.newest_received_at.0.saturating_add(millis(age)));
+        let is_expired = retention
+            .max_age
+            .is_some_and(|age| now.0 >= gap.newest_received_at.0.saturating_add(millis(age)));
         let is_listed = now.0 < gap.skipped_at.0.saturating_add(millis(GAP_LIST_RETENTION));
         if gap.cause != GapCause::NeverReceived {
             // Judge an early drop by age alone, because it is unknown when a size limit would have deleted the events.
@@ -80,7 +83,9 @@ fn retains_no_more_than(retention: &RetentionPolicy, other: &RetentionPolicy) ->
 
 /// Returns the start of the period that contains `received_at`, for a stream retained for `age`.
 fn period_start(received_at: Timestamp, age: Option<Duration>) -> Timestamp {
-    Timestamp(age.map_or(0, |age| received_at.0 - received_at.0 % (millis(age) / PERIODS_PER_RETENTION).max(1)))
+    Timestamp(
+        age.map_or(0, |age| received_at.0 - received_at.0 % (millis(age) / PERIODS_PER_RETENTION).max(1)),
+    )
 }
 
 fn millis(time: Duration) -> u64 {
@@ -130,7 +135,11 @@ impl GapRecorder {
 
     /// Returns the gaps, with their status, that skipping `dropped_run` causes. Also returns when the mirror started,
     /// if it started in this process.
-    async fn evaluate_gaps(&self, shard: ShardId, dropped_run: DroppedRun) -> (Vec<(Gap, GapStatus)>, Option<Timestamp>) {
+    async fn evaluate_gaps(
+        &self,
+        shard: ShardId,
+        dropped_run: DroppedRun,
+    ) -> (Vec<(Gap, GapStatus)>, Option<Timestamp>) {
         let Some(host) = self.region.0.shard_host.get() else { return (Vec::new(), None) };
         let (reader, now, home) = (host.reader(), self.clock.now(), host.local_origin().region);
         let started_at = {
@@ -140,7 +149,8 @@ impl GapRecorder {
             }
             started_at.get(&shard).copied()
         };
-        let read = tokio::task::spawn_blocking(move || Self::find_gaps(&reader, shard, &dropped_run, now)).await;
+        let read =
+            tokio::task::spawn_blocking(move || Self::find_gaps(&reader, shard, &dropped_run, now)).await;
         let gaps = match read {
             Ok(Ok(gaps)) => gaps,
             Ok(Err(error)) => {
@@ -158,10 +168,16 @@ impl GapRecorder {
         (gaps.filter(|(_, status)| *status != GapStatus::Obsolete).collect(), started_at)
     }
 
-    async fn record_skip(&self, shard: ShardId, dropped_run: DroppedRun, unreachable_regions: Vec<RegionName>) {
+    async fn record_skip(
+        &self,
+        shard: ShardId,
+        dropped_run: DroppedRun,
+        unreachable_regions: Vec<RegionName>,
+    ) {
         let (mut evaluated_gaps, started_at) = self.evaluate_gaps(shard, dropped_run).await;
         // Events that predate the mirror do not count as a gap.
-        evaluated_gaps.retain(|(gap, _)| started_at.is_none_or(|started_at| gap.newest_received_at >= started_at));
+        evaluated_gaps
+            .retain(|(gap, _)| started_at.is_none_or(|started_at| gap.newest_received_at >= started_at));
         if evaluated_gaps.is_empty() {
             return;
         }
@@ -178,12 +194,24 @@ impl GapRecorder {
     pub async fn record_early_drops(&self, early_drops: Vec<EarlyDrop>) {
         let Some(home) = self.region.0.local_origin() else { return };
         let (state, now) = (self.catalog.state(), self.clock.now());
-        let gap = |EarlyDrop { lane, start_offset, end_offset, first_received_at, last_received_at, .. }| {
-            let cause = GapCause::DroppedEarly {
-                period_start: period_start(first_received_at, state.retention_policy(lane.stream, home.region).max_age),
+        let gap =
+            |EarlyDrop { lane, start_offset, end_offset, first_received_at, last_received_at, .. }| {
+                let cause = GapCause::DroppedEarly {
+                    period_start: period_start(
+                        first_received_at,
+                        state.retention_policy(lane.stream, home.region).max_age,
+                    ),
+                };
+                Gap {
+                    lane,
+                    start_offset,
+                    end_offset,
+                    skipped_at: now,
+                    newest_received_at: last_received_at,
+                    unreachable_regions: Vec::new(),
+                    cause,
+                }
             };
-            Gap { lane, start_offset, end_offset, skipped_at: now, newest_received_at: last_received_at, unreachable_regions: Vec::new(), cause }
-        };
         self.publish_gaps(early_drops.into_iter().map(gap).collect()).await;
     }
 
@@ -209,7 +237,8 @@ impl DroppedFramesHandler for GapRecorder {
             let (evaluated_gaps, started_at) = self.evaluate_gaps(shard, dropped_run).await;
             // Events received after the mirror started are always needed, because readers may wait for them. Older
             // events are needed only if this region would retain them.
-            let is_after_start = |gap: &Gap| started_at.is_none_or(|started_at| gap.newest_received_at >= started_at);
+            let is_after_start =
+                |gap: &Gap| started_at.is_none_or(|started_at| gap.newest_received_at >= started_at);
             evaluated_gaps.iter().any(|(gap, status)| *status == GapStatus::Missed || is_after_start(gap))
         }
         .boxed()
@@ -258,8 +287,9 @@ mod tests {
             unreachable_regions: vec![],
             cause: GapCause::NeverReceived,
         };
-        let status =
-            |state: &Catalog, region, day| GapStatus::evaluate(&gap, state, RegionId(region), Timestamp(day * DAY_MS));
+        let status = |state: &Catalog, region, day| {
+            GapStatus::evaluate(&gap, state, RegionId(region), Timestamp(day * DAY_MS))
+        };
         assert_eq!(status(&state, 2, 3), GapStatus::Missed, "eu keeps a week");
         assert_eq!(status(&state, 2, 9), GapStatus::Expired);
         assert_eq!(
@@ -267,7 +297,8 @@ mod tests {
             GapStatus::Expired,
             "ap keeps no more than the origin, which has dropped it"
         );
-        let early_drop_gap = Gap { cause: GapCause::DroppedEarly { period_start: Timestamp(2 * DAY_MS) }, ..gap.clone() };
+        let early_drop_gap =
+            Gap { cause: GapCause::DroppedEarly { period_start: Timestamp(2 * DAY_MS) }, ..gap.clone() };
         let status_at = |time| GapStatus::evaluate(&early_drop_gap, &state, RegionId(1), Timestamp(time));
         assert_eq!(
             [status_at(3 * DAY_MS - 1), status_at(3 * DAY_MS)],

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use meridian_metadata::ProposeError;
-use meridian_metadata::placement::{ChangeReplicaSet, Command, reply_from_bytes};
+use meridian_metadata::placement::{Command, PlacementChange, reply_from_bytes};
 use meridian_metadata::reconcile::check_removal;
 use meridian_types::{NodeId, Origin, ShardId};
 
@@ -39,12 +39,12 @@ impl Region {
     ///
     /// # Errors
     /// [`PlacementChangeError`] gives the reason.
-    pub async fn request_change(&self, change: ChangeReplicaSet) -> Result<(), PlacementChangeError> {
-        if let ChangeReplicaSet::Move { to: target_node, shard, .. } = change {
+    pub async fn request_change(&self, change: PlacementChange) -> Result<(), PlacementChangeError> {
+        if let PlacementChange::Move { to: target_node, shard, .. } = change {
             check_move(shard, self.0.local_origin(), target_node, self.target_status(target_node))
                 .map_err(PlacementChangeError::Rejected)?;
         }
-        if let ChangeReplicaSet::RemoveNode { node } = change
+        if let PlacementChange::RemoveNode { node } = change
             && !self.is_dead_beyond_grace(node)
         {
             check_removal(&self.0.shard_catalog.past_shard_holders(), &self.placement(), node)
@@ -57,7 +57,7 @@ impl Region {
     ///
     /// # Errors
     /// [`PlacementChangeError`] for the first rejected change.
-    pub async fn request_changes(&self, changes: Vec<ChangeReplicaSet>) -> Result<(), PlacementChangeError> {
+    pub async fn request_changes(&self, changes: Vec<PlacementChange>) -> Result<(), PlacementChangeError> {
         let command = Command { changes }.to_bytes();
         let reply = self.0.placement.propose_bytes(command, PROPOSE_TIMEOUT).await?;
         let outcomes = reply_from_bytes(&reply).map_err(ProposeError::from)?;
@@ -88,7 +88,12 @@ impl Region {
 
 /// Checks what the placement state machine cannot know: that the target is live and has space, and that the shard is
 /// not from a past incarnation of this region.
-fn check_move(shard: ShardId, local_origin: Option<Origin>, target_node: NodeId, target_status: TargetStatus) -> Result<(), String> {
+fn check_move(
+    shard: ShardId,
+    local_origin: Option<Origin>,
+    target_node: NodeId,
+    target_status: TargetStatus,
+) -> Result<(), String> {
     if let Some(local_origin) = local_origin.filter(|local_origin| shard.origin.is_past(*local_origin)) {
         let current_shard = ShardId { origin: local_origin, ..shard };
         return Err(format!(
@@ -97,9 +102,9 @@ fn check_move(shard: ShardId, local_origin: Option<Origin>, target_node: NodeId,
         ));
     }
     match target_status {
-        TargetStatus::Unreachable => {
-            Err(format!("node {target_node} is unreachable; start it, or choose another node for shard {shard}"))
-        }
+        TargetStatus::Unreachable => Err(format!(
+            "node {target_node} is unreachable; start it, or choose another node for shard {shard}"
+        )),
         TargetStatus::Full => Err(format!(
             "the disk of node {target_node} is full (free space is at its reserve); free some space, or choose \
              another node for shard {shard}"
@@ -121,7 +126,9 @@ mod tests {
     #[test]
     fn move_requires_live_target_with_space_and_current_shard() {
         let (local_origin, target_node) = (Some(origin(1, 2)), NodeId(4));
-        let check = |origin, target| check_move(ShardId { origin, no: ShardNo(3) }, local_origin, target_node, target).err();
+        let check = |origin, target| {
+            check_move(ShardId { origin, no: ShardNo(3) }, local_origin, target_node, target).err()
+        };
         assert_eq!(check(origin(1, 2), TargetStatus::Ready), None);
         assert_eq!(check(origin(1, 2), TargetStatus::Unknown), None, "placement says what it knows of it");
         assert!(
@@ -132,7 +139,10 @@ mod tests {
         assert!(check(origin(1, 2), TargetStatus::Full).expect("refused").contains("at its reserve"));
         let past_shard_error = check(origin(1, 1), TargetStatus::Ready).expect("refused");
         let current_shard = ShardId { origin: origin(1, 2), no: ShardNo(3) };
-        assert!(past_shard_error.contains(&current_shard.to_string()), "it says which to move: {past_shard_error}");
+        assert!(
+            past_shard_error.contains(&current_shard.to_string()),
+            "it says which to move: {past_shard_error}"
+        );
         // Another region's past shard is an ordinary mirror here.
         assert_eq!(check(origin(2, 1), TargetStatus::Ready), None);
     }

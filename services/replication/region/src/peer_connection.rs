@@ -96,9 +96,10 @@ impl PeerConnection {
         let mut watch = self.bulk.session.clone();
         let current_session = match required_generation {
             None => watch.wait_for(Option::is_some).await.ok()?.clone()?,
-            Some(generation) => {
-                watch.borrow_and_update().clone().filter(|current_session| current_session.generation == generation)?
-            }
+            Some(generation) => watch
+                .borrow_and_update()
+                .clone()
+                .filter(|current_session| current_session.generation == generation)?,
         };
         current_session.sender.send(message).await.ok()?;
         Some(current_session.generation)
@@ -118,7 +119,12 @@ impl MessageStream {
     }
 }
 
-async fn run(connector: Connector, node: NodeId, queue_len: usize, session_tx: watch::Sender<Option<Session>>) {
+async fn run(
+    connector: Connector,
+    node: NodeId,
+    queue_len: usize,
+    session_tx: watch::Sender<Option<Session>>,
+) {
     let mut consecutive_failures = 0u32;
     for generation in 1.. {
         let (sender, receiver) = mpsc::channel(queue_len);
@@ -192,7 +198,8 @@ async fn open(
     receiver: mpsc::Receiver<v1::Word>,
     drained_rx: Option<oneshot::Receiver<()>>,
 ) -> Result<Streaming<v1::Hello>, String> {
-    let result = tokio::time::timeout(CONNECT_TIMEOUT, handshake(connector, node, receiver, drained_rx)).await;
+    let result =
+        tokio::time::timeout(CONNECT_TIMEOUT, handshake(connector, node, receiver, drained_rx)).await;
     result.unwrap_or_else(|_| Err("timed out".to_owned()))
 }
 
@@ -216,7 +223,8 @@ async fn handshake(
         }
         None
     };
-    let opening_messages = stream::iter([hello]).chain(stream::once(wait_for_drain).filter_map(std::future::ready));
+    let opening_messages =
+        stream::iter([hello]).chain(stream::once(wait_for_drain).filter_map(std::future::ready));
     let outbound = opening_messages.chain(ReceiverStream::new(receiver));
     let response = client.speak(outbound).await.map_err(|status| status.message().to_owned())?;
     let mut responses = response.into_inner();

@@ -64,7 +64,9 @@ impl Region {
             is_placement_member: self.placement().node(node).is_some(),
             joined_later: initial_members.recorded_at.is_some() && !initial_members.nodes.contains(&node),
             heartbeat_age: self.heartbeat_age(node),
-            listening_for: initial_members.recorded_at.map_or(Duration::ZERO, |recorded_at| recorded_at.elapsed()),
+            listening_for: initial_members
+                .recorded_at
+                .map_or(Duration::ZERO, |recorded_at| recorded_at.elapsed()),
         };
         observation.presence(self.0.config.dead_after)
     }

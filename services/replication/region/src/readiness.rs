@@ -14,7 +14,8 @@ impl Region {
     /// to be damaged. A following member must first catch up, or readers would wrongly be told that they have reached
     /// the end.
     pub async fn wait_until_ready(&self, host: &ShardHost) {
-        let local_origin_shards = host.all_shards().into_iter().filter(|shard| shard.id.origin == host.local_origin());
+        let local_origin_shards =
+            host.all_shards().into_iter().filter(|shard| shard.id.origin == host.local_origin());
         for shard in local_origin_shards {
             let mut watch = shard.watch_progress();
             while !self.is_placed_elsewhere(shard.id) {
@@ -22,7 +23,8 @@ impl Region {
                 let is_member =
                     state.shard(shard.id).is_some_and(|row| row.members.contains(&host.local_node()));
                 let wait_for_ready = watch.wait_for(|progress| {
-                    let is_following = progress.followed_leader.is_some() && (progress.is_caught_up || !is_member);
+                    let is_following =
+                        progress.followed_leader.is_some() && (progress.is_caught_up || !is_member);
                     progress.is_ready || progress.is_damaged || is_following
                 });
                 // Stop waiting on a watch error too, because it means that the shard's task has ended and the node is

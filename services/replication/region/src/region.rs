@@ -196,8 +196,9 @@ impl Region {
         let mut connections = self.0.connections.write();
         let mut previous_connections = std::mem::take(&mut *connections);
         for (node, _) in state.nodes().filter(|(node, _)| *node != self.0.identity.node) {
-            let connection =
-                previous_connections.remove(&node).unwrap_or_else(|| Arc::new(PeerConnection::new(connector, node)));
+            let connection = previous_connections
+                .remove(&node)
+                .unwrap_or_else(|| Arc::new(PeerConnection::new(connector, node)));
             connections.insert(node, connection);
         }
     }
@@ -374,7 +375,8 @@ impl Region {
         let status = self.0.peer_status.read();
         let live_peers =
             status.iter().filter(|(_, status)| status.received_at.elapsed() < self.0.config.dead_after);
-        let peer_addresses = live_peers.filter_map(|(node, status)| Some((*node, status.kafka_address.clone()?)));
+        let peer_addresses =
+            live_peers.filter_map(|(node, status)| Some((*node, status.kafka_address.clone()?)));
         peer_addresses
             .chain(self.0.config.kafka_address.clone().map(|address| (self.0.identity.node, address)))
             .collect()
@@ -395,7 +397,8 @@ impl Region {
         let dead_after = self.0.config.dead_after;
         let status = self.0.peer_status.read();
         let mut live_peers = status.values().filter(|status| status.received_at.elapsed() < dead_after);
-        live_peers.all(|status| status.catalog_revision.is_none_or(|applied_revision| applied_revision >= revision))
+        live_peers
+            .all(|status| status.catalog_revision.is_none_or(|applied_revision| applied_revision >= revision))
     }
 
     /// Whether a shard's leader can look up a batch without storing it.

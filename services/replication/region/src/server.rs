@@ -153,7 +153,11 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
                 let identity = &region.0.identity;
                 region.0.send(
                     node,
-                    Word::Fenced(convert::fence_responses_to_wire(identity.node, identity.boot_count, &responses)),
+                    Word::Fenced(convert::fence_responses_to_wire(
+                        identity.node,
+                        identity.boot_count,
+                        &responses,
+                    )),
                 );
             });
         }
@@ -232,6 +236,10 @@ fn record_durable_mark(region: &Region, durable: v1::RegionDurable) -> Result<()
     let shard = convert::shard_from_wire(mark.shard.as_ref())?;
     let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
     let totals = ShardTotals { events: mark.events, bytes: mark.bytes };
-    region.0.durable_marks.report(shard, &name, DurableMark { seq: Seq(mark.seq), totals, incarnation_and_epoch });
+    region.0.durable_marks.report(
+        shard,
+        &name,
+        DurableMark { seq: Seq(mark.seq), totals, incarnation_and_epoch },
+    );
     Ok(())
 }

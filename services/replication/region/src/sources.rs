@@ -31,9 +31,11 @@ pub fn repair_sources(local_region: RegionName, region: Region, catalog: Catalog
         // only node that does.
         let others = placement.nodes().map(|(node, _)| node).filter(|node| !members.contains(node));
         let nodes = members.iter().copied().chain(others);
-        let mut sources: Vec<Source> = nodes.map(|node| Source { region: local_region.clone(), node }).collect();
+        let mut sources: Vec<Source> =
+            nodes.map(|node| Source { region: local_region.clone(), node }).collect();
         let state = catalog.state();
-        let mut others: Vec<_> = state.regions().filter(|remote_region| remote_region.name != local_region).collect();
+        let mut others: Vec<_> =
+            state.regions().filter(|remote_region| remote_region.name != local_region).collect();
         others.sort_by_key(|remote_region| remote_region.origin() != shard.origin);
         for remote_region in others {
             let nodes = state.nodes().filter(|node| node.region == remote_region.id).map(|node| node.id);

@@ -21,7 +21,9 @@ pub(crate) fn existing_member(
     group: &GroupHandle<impl StateMachine>,
 ) -> Option<NodeId> {
     let stray_message = *group.stray_messages().borrow();
-    stray_message.filter(|stray_message| stray_message.cluster == cluster).map(|stray_message| stray_message.from_node)
+    stray_message
+        .filter(|stray_message| stray_message.cluster == cluster)
+        .map(|stray_message| stray_message.from_node)
 }
 
 /// Waits until a node of an earlier bootstrap of this cluster calls, and returns that node.

@@ -21,7 +21,8 @@ pub fn build_catalog(regions: &[&str]) -> Catalog {
         added_after_genesis: false,
         replaces: None,
     };
-    let region = |(id, region): (u16, &&str)| RegionRow::first_incarnation(RegionId(id), region_name(region), 4);
+    let region =
+        |(id, region): (u16, &&str)| RegionRow::first_incarnation(RegionId(id), region_name(region), 4);
     let genesis = Genesis {
         cluster: ClusterUuid::default(),
         feature_level: MAX_FEATURE_LEVEL,

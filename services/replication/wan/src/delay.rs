@@ -88,7 +88,11 @@ where
 }
 
 /// Waits until `next_arrival`, then writes the chunks that are due. Returns 0 after forwarding EOF. Cancel safe.
-async fn deliver<W: AsyncWrite + Unpin>(writer: &mut W, pipe: &Pipe, next_arrival: Option<Instant>) -> io::Result<usize> {
+async fn deliver<W: AsyncWrite + Unpin>(
+    writer: &mut W,
+    pipe: &Pipe,
+    next_arrival: Option<Instant>,
+) -> io::Result<usize> {
     if let Some(next_arrival) = next_arrival {
         sleep_until(next_arrival).await;
     }

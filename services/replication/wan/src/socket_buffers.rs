@@ -156,7 +156,8 @@ mod tests {
         let enlarged_size = getsockopt(&connected_pair(&listener).1, SndBuf).unwrap();
         let limit = read_sysctl("core/wmem_max", 0).unwrap();
         assert!(
-            enlarged_size >= default_size && (enlarged_size == default_size || enlarged_size >= REQUESTED_BYTES.min(limit)),
+            enlarged_size >= default_size
+                && (enlarged_size == default_size || enlarged_size >= REQUESTED_BYTES.min(limit)),
             "{default_size} {enlarged_size}"
         );
     }
@@ -174,7 +175,8 @@ mod tests {
         let enlarged_size = getsockopt(&socket, RcvBuf).unwrap();
         let limit = read_sysctl("core/rmem_max", 0).unwrap();
         assert!(
-            enlarged_size >= default_size && (enlarged_size == default_size || enlarged_size >= REQUESTED_BYTES.min(limit)),
+            enlarged_size >= default_size
+                && (enlarged_size == default_size || enlarged_size >= REQUESTED_BYTES.min(limit)),
             "{default_size} {enlarged_size}"
         );
     }
@@ -201,7 +203,9 @@ mod tests {
     fn keeps_autotuning_when_limit_is_lower() {
         let (default_limit, autotune_max) = (212_992, 4 << 20);
         assert!(!exceeds_autotuning(default_limit, 2, autotune_max));
-        assert!(exceeds_autotuning(4 << 20, 2, autotune_max) && !exceeds_autotuning(4 << 20, 1, autotune_max));
+        assert!(
+            exceeds_autotuning(4 << 20, 2, autotune_max) && !exceeds_autotuning(4 << 20, 1, autotune_max)
+        );
         assert!(exceeds_autotuning(usize::MAX, 2, autotune_max));
     }
 }

@@ -47,7 +47,10 @@ async fn preserves_spacing_between_writes() {
     let first_arrival = start.elapsed();
     assert_eq!(remote.read_u8().await.unwrap(), b'b');
     let second_arrival = start.elapsed();
-    assert!(second_arrival - first_arrival >= Duration::from_millis(9), "{first_arrival:?} {second_arrival:?}");
+    assert!(
+        second_arrival - first_arrival >= Duration::from_millis(9),
+        "{first_arrival:?} {second_arrival:?}"
+    );
     assert!(
         second_arrival <= ONE_WAY_DELAY + Duration::from_millis(13),
         "the second waited for the first: {second_arrival:?}"
@@ -85,7 +88,11 @@ async fn applies_backpressure_at_window_limit() {
         assert!(accepted_bytes < 4 * window_bytes, "no back pressure");
     }
     // The limit is the window, plus the local pipe, the remote buffer and one chunk read at the boundary.
-    assert!(accepted_bytes >= window_bytes && accepted_bytes <= window_bytes + (256 << 10) + (1 << 20) + (128 << 10), "{accepted_bytes}");
+    assert!(
+        accepted_bytes >= window_bytes
+            && accepted_bytes <= window_bytes + (256 << 10) + (1 << 20) + (128 << 10),
+        "{accepted_bytes}"
+    );
     drop(remote);
 }
 
@@ -151,7 +158,10 @@ async fn adds_configured_latency_over_real_sockets() {
             break;
         }
     }
-    assert!(shortest_round_trip >= round_trip && shortest_round_trip < upper_bound, "{shortest_round_trip:?}");
+    assert!(
+        shortest_round_trip >= round_trip && shortest_round_trip < upper_bound,
+        "{shortest_round_trip:?}"
+    );
     stream.shutdown().await.unwrap();
     assert_eq!(stream.read(&mut [0; 1]).await.unwrap(), 0);
     echo.await.unwrap();

@@ -207,7 +207,9 @@ impl Admin {
             // The conflict may come from an interrupted attempt of this same update.
             Err(SdkError::Refused(error)) if error.reason == Reason::VersionConflict => {
                 let current_stream = self.get_stream(stream).await?;
-                if current_stream.version == expected_version + 1 && current_stream.settings.as_ref() == Some(&settings) {
+                if current_stream.version == expected_version + 1
+                    && current_stream.settings.as_ref() == Some(&settings)
+                {
                     Ok(current_stream)
                 } else {
                     Err(error.into())

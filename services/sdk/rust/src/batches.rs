@@ -72,7 +72,8 @@ async fn publish_once(
     requests: Vec<v1::PublishBatchesRequest>,
 ) -> Result<Response<Vec<v1::PublishedBatch>>, Status> {
     let request_count = requests.len();
-    let mut response_stream = events(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
+    let mut response_stream =
+        events(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
     let mut responses = Vec::with_capacity(request_count);
     // Read to the end, because dropping a call resets it and nodes close connections that reset often.
     while let Some(response) = response_stream.message().await? {

@@ -75,7 +75,11 @@ impl DigestResults {
 
     /// Records a response for the ranges in `requested_indexes`. Returns the reason if one of them is currently
     /// unavailable.
-    fn record_response(&mut self, requested_indexes: &[usize], response: v1::DigestLanesResponse) -> Option<String> {
+    fn record_response(
+        &mut self,
+        requested_indexes: &[usize],
+        response: v1::DigestLanesResponse,
+    ) -> Option<String> {
         let mut unavailable_reason = None;
         let is_progress_report = response.digests.is_empty();
         let missing_before = self.missing_indexes().len();
@@ -153,7 +157,8 @@ impl DigestCollector<'_> {
                 match tokio::time::timeout(self.idle_timeout, responses.next()).await {
                     Ok(Some(Ok(response))) => {
                         (self.on_progress)(Digested { events: response.events, bytes: response.bytes });
-                        unavailable_reason = results.record_response(&requested_indexes, response).or(unavailable_reason);
+                        unavailable_reason =
+                            results.record_response(&requested_indexes, response).or(unavailable_reason);
                     }
                     Ok(None) => break None,
                     Ok(Some(Err(status))) => break Some(fault::classify_status(&status)),
@@ -167,7 +172,9 @@ impl DigestCollector<'_> {
             }
             if !results.should_retry(fault.as_ref(), self.idle_timeout) {
                 let default_fault = || {
-                    Fault::transport(unavailable_reason.unwrap_or_else(|| "the response was interrupted".to_owned()))
+                    Fault::transport(
+                        unavailable_reason.unwrap_or_else(|| "the response was interrupted".to_owned()),
+                    )
                 };
                 let error = fault
                     .unwrap_or_else(default_fault)
@@ -270,7 +277,9 @@ impl Admin {
         match collector.run(&mut results, send_request).await {
             Ok(()) => results.digests.into_iter().flatten().collect(),
             Err(CollectError::Failed(error)) => results.finish(&error),
-            Err(CollectError::Unsupported) if wants_batch_digests => results.finish(&batch_digests_unsupported()),
+            Err(CollectError::Unsupported) if wants_batch_digests => {
+                results.finish(&batch_digests_unsupported())
+            }
             Err(CollectError::Unsupported) => self.digests_per_range(stream, ranges, on_progress).await,
         }
     }
@@ -401,7 +410,8 @@ mod tests {
     async fn retries_only_missing_ranges() {
         let delay = Duration::from_millis(1);
         let unavailable_reason = Outcome::Unreachable("an election".to_owned());
-        let partial_call = vec![(delay, final_response(vec![digest(0, 5), (1, unavailable_reason), digest(2, 7)]))];
+        let partial_call =
+            vec![(delay, final_response(vec![digest(0, 5), (1, unavailable_reason), digest(2, 7)]))];
         let broken_call = vec![(delay, Err(Status::unavailable("it restarts")))];
         // The retry requests only the missing range, which therefore has index 0.
         let final_call = vec![(delay, final_response(vec![(0, Outcome::Damaged("its index".to_owned()))]))];

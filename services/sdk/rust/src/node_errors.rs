@@ -63,8 +63,10 @@ mod tests {
         assert_eq!(errors.best_message(), None);
         errors.record_failure(first_node, &Fault::transport("connection refused"));
         assert_eq!((errors.best_message(), errors.last_rejection()), (Some("connection refused"), None));
-        errors
-            .record_failure(second_node, &classify_status(&ApiError::new(Reason::NotReady, "no majority").into()));
+        errors.record_failure(
+            second_node,
+            &classify_status(&ApiError::new(Reason::NotReady, "no majority").into()),
+        );
         errors.record_failure(first_node, &Fault::transport("connection refused"));
         assert_eq!(errors.best_message(), Some("NOT_READY: no majority"));
         // The second node goes down.

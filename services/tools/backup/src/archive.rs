@@ -82,7 +82,8 @@ impl Archive {
         let Some(bytes) = location.read(MARKER_FILE).await? else { return Ok(None) };
         let invalid_marker_error =
             |reason: String| BackupError::Input(format!("{MARKER_FILE} in {}: {reason}", location.name()));
-        let marker: MarkerFile = serde_json::from_slice(&bytes).map_err(|error| invalid_marker_error(error.to_string()))?;
+        let marker: MarkerFile =
+            serde_json::from_slice(&bytes).map_err(|error| invalid_marker_error(error.to_string()))?;
         if !(1..=FORMAT_VERSION).contains(&marker.format) {
             return Err(invalid_marker_error(newer_format_message(marker.format)));
         }
@@ -164,7 +165,8 @@ impl Archive {
         let (name, location) = (manifest_name(manifest.number), self.location.name());
         // Require the highest backup number so far, because a lower one may be free only after pruning, which may have
         // deleted this backup's packs too.
-        let is_newest = self.backup_numbers().await?.last().is_none_or(|latest_number| *latest_number < manifest.number);
+        let is_newest =
+            self.backup_numbers().await?.last().is_none_or(|latest_number| *latest_number < manifest.number);
         if is_newest && self.location.write_if_absent(&name, manifest.to_bytes()).await? {
             return Ok(());
         }
@@ -197,7 +199,10 @@ impl Archive {
     /// Returns a message naming the first pack of `stream` that is missing from `stored_packs`, if there is one.
     pub fn find_missing_pack(&self, stream: &StreamEntry, stored_packs: &PacksByStream) -> Option<String> {
         let stored_packs = stored_packs.get(&stream.id);
-        let missing_pack = stream.packs.iter().find(|pack| stored_packs.is_none_or(|stored_packs| !stored_packs.contains(pack)))?;
+        let missing_pack = stream
+            .packs
+            .iter()
+            .find(|pack| stored_packs.is_none_or(|stored_packs| !stored_packs.contains(pack)))?;
         let name = pack_name(stream.id, missing_pack);
         Some(format!("{name} in {} is missing or truncated", self.location.name()))
     }
@@ -233,9 +238,12 @@ impl Archive {
                 Ok::<_, BackupError>(index.map(|index| (entry, index)))
             }))
         };
-        let leftover_packs = stored_packs.get(&stream).into_iter().flatten().filter(|entry| entry.backup == backup);
-        let packs: Vec<Option<_>> =
-            stream::iter(leftover_packs.cloned().map(read)).buffered(CONCURRENT_INDEX_READS).try_collect().await?;
+        let leftover_packs =
+            stored_packs.get(&stream).into_iter().flatten().filter(|entry| entry.backup == backup);
+        let packs: Vec<Option<_>> = stream::iter(leftover_packs.cloned().map(read))
+            .buffered(CONCURRENT_INDEX_READS)
+            .try_collect()
+            .await?;
         // An unreadable pack is skipped, so its events are copied again.
         Ok(chain::longest_chain(previous_hash, packs.into_iter().flatten().collect()))
     }

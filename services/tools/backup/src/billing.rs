@@ -180,8 +180,10 @@ impl Terms {
 
     /// Returns the tenants that the configuration refers to.
     pub fn tenants(&self) -> impl Iterator<Item = &String> {
-        let member_tenants = self.organisations.iter().flat_map(|row| &row.tenants).map(|tenant| &tenant.name);
-        member_tenants.chain(self.quotas.iter().map(|quota| &quota.tenant).filter(|tenant| !tenant.is_empty()))
+        let member_tenants =
+            self.organisations.iter().flat_map(|row| &row.tenants).map(|tenant| &tenant.name);
+        member_tenants
+            .chain(self.quotas.iter().map(|quota| &quota.tenant).filter(|tenant| !tenant.is_empty()))
     }
 
     fn has_metered_quota(&self) -> bool {

@@ -21,7 +21,8 @@ pub(crate) fn longest_chain(previous_hash: Option<&str>, packs: Vec<IndexedPack>
     let mut reachable_packs: Vec<(Option<usize>, IndexedPack)> = Vec::new();
     let (mut current_hash, mut parent_index) = (previous_hash.map(str::to_owned), None);
     loop {
-        reachable_packs.extend(successors.remove(&current_hash).into_iter().flatten().map(|pack| (parent_index, pack)));
+        reachable_packs
+            .extend(successors.remove(&current_hash).into_iter().flatten().map(|pack| (parent_index, pack)));
         let index = parent_index.map_or(0, |parent_index| parent_index + 1);
         let Some((_, (entry, _))) = reachable_packs.get(index) else { break };
         (current_hash, parent_index) = (Some(entry.blake3.clone()), Some(index));
@@ -50,7 +51,15 @@ mod tests {
         let pack = |(name, previous_hash): &(&str, Option<&str>)| {
             let entry = PackEntry { backup: 1, blake3: (*name).to_owned(), bytes: 1 };
             let previous_hash = previous_hash.map(str::to_owned);
-            (entry, PackIndex { stream: StreamId(1), after: previous_hash, lanes: Vec::new(), lacking: Vec::new() })
+            (
+                entry,
+                PackIndex {
+                    stream: StreamId(1),
+                    after: previous_hash,
+                    lanes: Vec::new(),
+                    lacking: Vec::new(),
+                },
+            )
         };
         let chain = longest_chain(previous_hash, packs.iter().map(pack).collect());
         chain.into_iter().map(|(entry, _)| entry.blake3).collect()

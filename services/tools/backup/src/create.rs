@@ -100,7 +100,13 @@ pub async fn create(
         Some(access) => (Some(access), None),
         None => previous_backup.access.take().unzip(),
     };
-    let terms = Box::pin(Terms::read(client, idle_timeout, previous_backup.number, previous_backup.billing_config.take())).await?;
+    let terms = Box::pin(Terms::read(
+        client,
+        idle_timeout,
+        previous_backup.number,
+        previous_backup.billing_config.take(),
+    ))
+    .await?;
     let mut tenants: BTreeSet<String> = list_user_tenants(client).await?.into_iter().collect();
     let mut stream_rows = Vec::new();
     // A tenant that these credentials cannot see keeps the settings of the previous backup.
@@ -121,8 +127,13 @@ pub async fn create(
         None => {}
     }
     let listed_ids = stream_rows.iter().map(|(_, _, row)| StreamId(row.id)).collect();
-    let (inaccessible_entries, mut deleted_streams) =
-        classify_unlisted(previous_backup.number, previous_backup.take_unlisted(&listed_ids), client, idle_timeout).await?;
+    let (inaccessible_entries, mut deleted_streams) = classify_unlisted(
+        previous_backup.number,
+        previous_backup.take_unlisted(&listed_ids),
+        client,
+        idle_timeout,
+    )
+    .await?;
     for entry in &inaccessible_entries {
         if let Some(missing_pack_message) = archive.find_missing_pack(entry, &packs) {
             let (tenant, name) = (&entry.tenant, &entry.name);
@@ -132,7 +143,9 @@ pub async fn create(
             )));
         }
     }
-    tenants.extend(inaccessible_entries.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()));
+    tenants.extend(
+        inaccessible_entries.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()),
+    );
     tenants.extend(terms.iter().flat_map(Terms::tenants).cloned());
     if access_as_of.is_some() {
         // Keep the previous backup's tenants, because the grants carried over from it refer to them.
@@ -173,8 +186,13 @@ pub async fn create(
                     None => unfilled_gap_reason = Some(UNCHECKED_GAP_REASON),
                     Some(filled_lane_gaps) if filled_lane_gaps.is_empty() => {}
                     Some(filled_lane_gaps) => {
-                        let mut recopier =
-                            Box::pin(StreamCopier::for_recopy(&archive, backup_number, earlier, &filled_lane_gaps)).await?;
+                        let mut recopier = Box::pin(StreamCopier::for_recopy(
+                            &archive,
+                            backup_number,
+                            earlier,
+                            &filled_lane_gaps,
+                        ))
+                        .await?;
                         Box::pin(recopier.copy_until(
                             &client,
                             &name,
@@ -210,10 +228,12 @@ pub async fn create(
         let settings = row.settings.unwrap_or_default();
         let known_gaps = copier.reported_gap_count;
         let mut copied = copier.finish(&tenant, &name, &settings).await?;
-        copied.groups = previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
+        copied.groups =
+            previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
         omissions.extend(copied.omissions(known_gaps, &regions));
         omissions.extend(unfilled_gap_reason.map(|reason| format!("{}: {reason}", copied.qualified_name())));
-        summary.incomplete_streams += usize::from(unfilled_gap_reason.is_some() || !copied.deferred.is_empty());
+        summary.incomplete_streams +=
+            usize::from(unfilled_gap_reason.is_some() || !copied.deferred.is_empty());
         for LaneGap { lane, first, .. } in &copied.deferred {
             end.set(lane.origin(), lane.partition, *first);
         }
@@ -235,7 +255,8 @@ pub async fn create(
         streams.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()).collect();
     for tenant in tenants_with_streams {
         let admin = tenant_client(client, &tenant, idle_timeout)?.admin();
-        let Some(mut saved_groups) = Box::pin(groups::export_groups(&admin, regions.values().cloned().collect())).await?
+        let Some(mut saved_groups) =
+            Box::pin(groups::export_groups(&admin, regions.values().cloned().collect())).await?
         else {
             omissions.push(format!(
                 "the groups and queues of tenant {tenant}: upgrade all nodes to release 0.3.0"
@@ -399,17 +420,26 @@ impl<'a> StreamCopier<'a> {
         previous: Option<&StreamEntry>,
         stored_packs: &PacksByStream,
     ) -> Result<Self, BackupError> {
-        if let Some(missing_pack_message) = previous.and_then(|previous| archive.find_missing_pack(previous, stored_packs)) {
+        if let Some(missing_pack_message) =
+            previous.and_then(|previous| archive.find_missing_pack(previous, stored_packs))
+        {
             return Err(BackupError::Damaged(format!("{missing_pack_message}. {FULL_BACKUP_HINT}")));
         }
         let mut copier = Self::from_entry(archive, id, backup, previous);
-        for (entry, index) in archive.resumable_packs(id, backup, copier.last_pack_hash(), stored_packs).await? {
+        for (entry, index) in
+            archive.resumable_packs(id, backup, copier.last_pack_hash(), stored_packs).await?
+        {
             copier.add_pack(entry, index);
         }
         Ok(copier)
     }
 
-    fn from_entry(archive: &'a Archive, stream_id: StreamId, backup_number: u64, previous: Option<&StreamEntry>) -> Self {
+    fn from_entry(
+        archive: &'a Archive,
+        stream_id: StreamId,
+        backup_number: u64,
+        previous: Option<&StreamEntry>,
+    ) -> Self {
         Self {
             archive,
             stream_id,
@@ -480,7 +510,9 @@ impl<'a> StreamCopier<'a> {
         self.copied_events = events.saturating_sub(earlier.events());
         let is_reached = |entry: &LaneEntry| {
             let (new_position, old_position) = (self.positions.0.get(&entry.lane), entry.reached);
-            new_position.is_some_and(|new_position| new_position.next >= old_position.next && new_position.events >= old_position.events)
+            new_position.is_some_and(|new_position| {
+                new_position.next >= old_position.next && new_position.events >= old_position.events
+            })
         };
         Ok(earlier.lanes.iter().all(is_reached))
     }
@@ -499,7 +531,9 @@ impl<'a> StreamCopier<'a> {
 
     /// Fails if the last pack of an earlier backup is corrupt. Packs before it are only checked by `verify`.
     async fn check_last_pack(&self) -> Result<(), BackupError> {
-        let Some(last_pack) = self.packs.last().filter(|pack| pack.backup < self.backup_number) else { return Ok(()) };
+        let Some(last_pack) = self.packs.last().filter(|pack| pack.backup < self.backup_number) else {
+            return Ok(());
+        };
         match self.archive.check_pack(self.stream_id, last_pack).await? {
             Some(mismatch) => Err(BackupError::Damaged(format!("{mismatch}. {FULL_BACKUP_HINT}"))),
             None => Ok(()),
@@ -604,8 +638,14 @@ impl<'a> StreamCopier<'a> {
 
     /// If one of `open_transactions` blocks a lane, leaves all unfinished lanes to the next backup, because they may
     /// share keys with that lane. Returns whether it did.
-    fn defer_open_transactions(&mut self, open_transactions: &[(Lane, Offset)], pending_lane_ends: &mut HashMap<Lane, Offset>) -> bool {
-        let is_blocked = open_transactions.iter().any(|(lane, first)| pending_lane_ends.get(lane).is_some_and(|end| first < end));
+    fn defer_open_transactions(
+        &mut self,
+        open_transactions: &[(Lane, Offset)],
+        pending_lane_ends: &mut HashMap<Lane, Offset>,
+    ) -> bool {
+        let is_blocked = open_transactions
+            .iter()
+            .any(|(lane, first)| pending_lane_ends.get(lane).is_some_and(|end| first < end));
         if is_blocked {
             let gap = |(lane, next): (Lane, Offset)| LaneGap {
                 lane: lane.into(),
@@ -649,7 +689,8 @@ impl<'a> StreamCopier<'a> {
     async fn flush_pack(&mut self) -> Result<(), BackupError> {
         self.wait_for_write().await?;
         let previous_hash = self.last_pack_hash().map(str::to_owned);
-        let SealedPack { index, blake3, bytes } = std::mem::take(&mut self.packer).seal(self.stream_id, previous_hash);
+        let SealedPack { index, blake3, bytes } =
+            std::mem::take(&mut self.packer).seal(self.stream_id, previous_hash);
         let entry = PackEntry {
             backup: self.backup_number,
             blake3: blake3.to_hex().to_string(),
@@ -657,7 +698,8 @@ impl<'a> StreamCopier<'a> {
         };
         let (archive, id, pack_entry) = (self.archive.clone(), self.stream_id, entry.clone());
         self.add_pack(entry, index);
-        self.pending_write = Some(tokio::spawn(async move { archive.write_pack(id, &pack_entry, bytes).await }));
+        self.pending_write =
+            Some(tokio::spawn(async move { archive.write_pack(id, &pack_entry, bytes).await }));
         Ok(())
     }
 

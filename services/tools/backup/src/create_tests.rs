@@ -70,7 +70,10 @@ async fn read_offsets(archive: &Archive, entry: &StreamEntry) -> Result<BTreeMap
     for pack in packs {
         for batch in pack?.batches() {
             let batch = batch?;
-            offsets.entry(batch.lane.partition.0).or_default().extend(batch.base_offset.0..batch.end_offset().0);
+            offsets
+                .entry(batch.lane.partition.0)
+                .or_default()
+                .extend(batch.base_offset.0..batch.end_offset().0);
         }
     }
     Ok(offsets)
@@ -132,7 +135,11 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     let keep_two = KeepPolicy { latest_count: NonZeroUsize::new(2), max_age: None };
     let plan = plan_prune(location, keep_two).await.unwrap();
     assert!(plan.backups.iter().all(|backup| backup.is_kept));
-    assert_eq!(plan.packs_to_remove, [(STREAM, losing_run.packs[1].clone())], "that of the one that was too late");
+    assert_eq!(
+        plan.packs_to_remove,
+        [(STREAM, losing_run.packs[1].clone())],
+        "that of the one that was too late"
+    );
     let plan = plan_prune(
         location,
         KeepPolicy { max_age: Some(Duration::from_millis(1000)), ..KeepPolicy::default() },
@@ -140,10 +147,14 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     .await;
     assert_eq!(plan.unwrap().removed_backups(), [0; 0]);
 
-    let keep_one = KeepPolicy { latest_count: NonZeroUsize::new(1), max_age: Some(Duration::from_millis(999)) };
+    let keep_one =
+        KeepPolicy { latest_count: NonZeroUsize::new(1), max_age: Some(Duration::from_millis(999)) };
     let plan = plan_prune(location, keep_one).await.unwrap();
     assert_eq!(plan.removed_backups(), [1]);
-    assert_eq!(plan.packs_to_remove, [(STREAM, losing_run.packs[1].clone()), (deleted_stream_id, deleted_entry.packs[0].clone())]);
+    assert_eq!(
+        plan.packs_to_remove,
+        [(STREAM, losing_run.packs[1].clone()), (deleted_stream_id, deleted_entry.packs[0].clone())]
+    );
     // Simulate a prune that was killed after removing the manifests. The next one removes the packs.
     archive.remove(&plan.removed_backups(), &[]).await.unwrap();
     let plan = plan_prune(location, keep_one).await.unwrap();
@@ -166,7 +177,12 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     let (third_backup, new_stream) = (third_backup.into_entry().await, new_stream.into_entry().await);
     archive.commit_backup(&manifest(3, 3000, &[&third_backup, &new_stream])).await.unwrap();
     let stored_packs = archive.list_packs().await.unwrap();
-    assert_eq!(archive.find_missing_pack(&third_backup, &stored_packs).or(archive.find_missing_pack(&new_stream, &stored_packs)), None);
+    assert_eq!(
+        archive
+            .find_missing_pack(&third_backup, &stored_packs)
+            .or(archive.find_missing_pack(&new_stream, &stored_packs)),
+        None
+    );
     assert_eq!(read_offsets(&archive, &third_backup).await, Ok(BTreeMap::from([(0, (0..15).collect())])));
     assert_eq!(archive.backup_numbers().await.unwrap(), [2, 3]);
 }
@@ -212,7 +228,10 @@ async fn full_backup_makes_earlier_packs_prunable() {
     assert_eq!((full_backup.packs.len(), full_backup.events()), (2, 7));
     archive.commit_backup(&manifest(2, 2000, &[&full_backup])).await.unwrap();
     let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
-    assert_eq!((plan.removed_backups(), plan.packs_to_remove), (vec![1], vec![(STREAM, first_backup.packs[0].clone())]));
+    assert_eq!(
+        (plan.removed_backups(), plan.packs_to_remove),
+        (vec![1], vec![(STREAM, first_backup.packs[0].clone())])
+    );
 }
 
 #[tokio::test]
@@ -231,11 +250,15 @@ async fn inaccessible_stream_survives_pruning() {
         let mut previous = PreviousBackup::new(archive.find_backup(None).await.unwrap());
         let mut streams = vec![first_backup[0].clone()];
         for entry in previous.take_unlisted(&[STREAM].into()) {
-            let reason = if entry.id == deleted_stream_id { Reason::StreamNotFound } else { Reason::PermissionDenied };
+            let reason =
+                if entry.id == deleted_stream_id { Reason::StreamNotFound } else { Reason::PermissionDenied };
             let result = Err(SdkError::Refused(ApiError::new(reason, "no")).into());
             streams.extend(PreviousBackup::carry_forward(previous.number, entry, result).unwrap());
         }
-        archive.commit_backup(&manifest(number, number * 1000, &streams.iter().collect::<Vec<_>>())).await.unwrap();
+        archive
+            .commit_backup(&manifest(number, number * 1000, &streams.iter().collect::<Vec<_>>()))
+            .await
+            .unwrap();
     }
 
     let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
@@ -310,7 +333,9 @@ async fn transaction_offsets_do_not_count_as_lost_events() {
     let second_backup = second_backup.into_entry().await;
     archive.commit_backup(&manifest(2, 2000, &[&second_backup])).await.unwrap();
 
-    assert!(LaneRanges::from_entry(&second_backup).all_start_at_zero(&second_backup.positions().cursor(STREAM)));
+    assert!(
+        LaneRanges::from_entry(&second_backup).all_start_at_zero(&second_backup.positions().cursor(STREAM))
+    );
     let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
     assert_eq!(plan.removed_backups(), [1]);
     assert!(plan.lost_events.is_empty(), "{:?}", plan.lost_events);
@@ -334,14 +359,21 @@ async fn next_backup_skips_trailing_transaction_offsets() {
     let first_backup = first_backup.into_entry().await;
 
     let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
-    assert_eq!(second_backup.positions.cursor(STREAM), end, "a region that has dropped these would name a gap");
+    assert_eq!(
+        second_backup.positions.cursor(STREAM),
+        end,
+        "a region that has dropped these would name a gap"
+    );
     second_backup.add_item(mark(), &mut pending_lane_ends);
     assert!(second_backup.packer.is_empty(), "nothing is new");
     second_backup.add_item(StoredItem::Batch(batch(1, 5, 1)), &mut pending_lane_ends);
     second_backup.add_item(mark(), &mut pending_lane_ends);
     let second_backup = second_backup.into_entry().await;
     assert_eq!((second_backup.events(), second_backup.lacking.len()), (3, 0));
-    assert_eq!(read_offsets(&archive, &second_backup).await, Ok(BTreeMap::from([(0, vec![0, 1]), (1, vec![5])])));
+    assert_eq!(
+        read_offsets(&archive, &second_backup).await,
+        Ok(BTreeMap::from([(0, vec![0, 1]), (1, vec![5])]))
+    );
 }
 
 #[tokio::test]
@@ -382,11 +414,19 @@ async fn defers_lane_blocked_by_open_transaction() {
     let mut pending_lane_ends = HashMap::from([(lane, Offset(10))]);
     let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
     first_backup.add_item(StoredItem::Batch(batch(3, 0, 4)), &mut pending_lane_ends);
-    assert!(!first_backup.defer_open_transactions(&[(lane, Offset(10))], &mut pending_lane_ends), "it began after what is waited for");
     assert!(
-        stalled_error("s", &pending_lane_ends, &regions, Duration::from_secs(9)).to_string().contains("shard list")
+        !first_backup.defer_open_transactions(&[(lane, Offset(10))], &mut pending_lane_ends),
+        "it began after what is waited for"
     );
-    assert!(first_backup.defer_open_transactions(&[(lane, Offset(4))], &mut pending_lane_ends) && pending_lane_ends.is_empty());
+    assert!(
+        stalled_error("s", &pending_lane_ends, &regions, Duration::from_secs(9))
+            .to_string()
+            .contains("shard list")
+    );
+    assert!(
+        first_backup.defer_open_transactions(&[(lane, Offset(4))], &mut pending_lane_ends)
+            && pending_lane_ends.is_empty()
+    );
     let first_backup = first_backup.into_entry().await;
     let result: Vec<String> = first_backup.omissions(0, &regions).collect();
     assert_eq!(
@@ -417,7 +457,8 @@ async fn recopies_to_fill_gap_unless_events_would_be_lost() {
     }
     let first_backup = first_backup.into_entry().await;
     let copy_again = async |items: Vec<StoredItem>| {
-        let mut resumed_copy = StreamCopier::for_recopy(&archive, 2, &first_backup, &first_backup.lacking).await.unwrap();
+        let mut resumed_copy =
+            StreamCopier::for_recopy(&archive, 2, &first_backup, &first_backup.lacking).await.unwrap();
         let starts: Vec<u64> = resumed_copy.positions.0.values().map(|reached| reached.next.0).collect();
         assert_eq!(starts, [4, 0]);
         for item in items {
@@ -431,12 +472,18 @@ async fn recopies_to_fill_gap_unless_events_would_be_lost() {
     };
 
     let items_with_new_gap = vec![gap(0, 4, 5), events(0, 5, 9), events(1, 0, 5)];
-    assert!(copy_again(items_with_new_gap).await.is_none(), "retention has dropped an event of the second pack");
+    assert!(
+        copy_again(items_with_new_gap).await.is_none(),
+        "retention has dropped an event of the second pack"
+    );
     assert!(copy_again(vec![events(1, 0, 5)]).await.is_none(), "partition 0 was not read to its end");
     let (_, partly_filled) = copy_again(vec![events(0, 4, 2), gap(1, 0, 1), events(1, 1, 4)]).await.unwrap();
     assert_eq!(partly_filled.lacking.len(), 1);
     let (new_events, filled_entry) = copy_again(vec![events(0, 4, 2), events(1, 0, 5)]).await.unwrap();
-    assert_eq!((new_events, filled_entry.lacking.len(), &filled_entry.packs[0]), (2, 0, &first_backup.packs[0]));
+    assert_eq!(
+        (new_events, filled_entry.lacking.len(), &filled_entry.packs[0]),
+        (2, 0, &first_backup.packs[0])
+    );
     let expected = BTreeMap::from([(0, (0..6).collect()), (1, (0..5).collect())]);
     assert_eq!(read_offsets(&archive, &filled_entry).await, Ok(expected));
 }

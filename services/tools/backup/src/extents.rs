@@ -24,7 +24,9 @@ impl LaneRanges {
         entry
             .lanes
             .iter()
-            .map(|lane_entry| (lane_entry.lane, (start_offset(lane_entry, &entry.lacking), lane_entry.reached.next)))
+            .map(|lane_entry| {
+                (lane_entry.lane, (start_offset(lane_entry, &entry.lacking), lane_entry.reached.next))
+            })
             .collect()
     }
 
@@ -68,7 +70,13 @@ pub(crate) struct LaneStarts(BTreeMap<LaneKey, Offset>);
 impl LaneStarts {
     /// Returns the lane starts of an earlier backup.
     pub fn from_entry(entry: &StreamEntry) -> Self {
-        Self(entry.lanes.iter().map(|lane_entry| (lane_entry.lane, start_offset(lane_entry, &entry.lacking))).collect())
+        Self(
+            entry
+                .lanes
+                .iter()
+                .map(|lane_entry| (lane_entry.lane, start_offset(lane_entry, &entry.lacking)))
+                .collect(),
+        )
     }
 
     /// Records that a lane was read from `from`, unless an earlier start is known.
@@ -113,7 +121,10 @@ mod tests {
     }
 
     fn extents(lanes: &[(u32, u64, u64)]) -> LaneRanges {
-        lanes.iter().map(|(partition, first, next)| (lane(*partition), (Offset(*first), Offset(*next)))).collect()
+        lanes
+            .iter()
+            .map(|(partition, first, next)| (lane(*partition), (Offset(*first), Offset(*next))))
+            .collect()
     }
 
     #[test]
@@ -181,7 +192,10 @@ mod tests {
         assert!(!extents(&[(0, 0, 100)]).all_start_at_zero(&end), "nothing is left of the other one");
         let backed_up_ranges = extents(&[(0, 60, 100)]);
         assert_eq!(backed_up_ranges.count_older_retained(&end, &[retained(0, 60, 100)]), 0);
-        assert_eq!(backed_up_ranges.count_older_retained(&end, &[retained(0, 20, 130), retained(1, 0, 50)]), 40 + 50);
+        assert_eq!(
+            backed_up_ranges.count_older_retained(&end, &[retained(0, 20, 130), retained(1, 0, 50)]),
+            40 + 50
+        );
         // Events that are newer than the backup's end, because they were not mirrored in time, do not count as older.
         assert_eq!(backed_up_ranges.count_older_retained(&end, &[retained(1, 50, 70), retained(2, 0, 9)]), 0);
     }

@@ -85,7 +85,8 @@ pub(crate) fn loses_events(earlier_entry: &StreamEntry, gap: &Gap) -> bool {
     let lane = LaneKey::from(gap.lane);
     let Some(entry) = earlier_entry.lanes.iter().find(|entry| entry.lane == lane) else { return false };
     let known_gap = earlier_entry.lacking.iter().filter(|known_gap| known_gap.lane == lane);
-    let first_backed_up = known_gap
-        .fold(gap.first, |offset, known_gap| if known_gap.first <= offset { offset.max(known_gap.next) } else { offset });
+    let first_backed_up = known_gap.fold(gap.first, |offset, known_gap| {
+        if known_gap.first <= offset { offset.max(known_gap.next) } else { offset }
+    });
     first_backed_up < gap.next.min(entry.reached.next)
 }

@@ -27,7 +27,8 @@ fn append(ranges: &mut OffsetRanges, range: Range<u64>) {
 fn clip(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let Range { start, end } = bounds;
     let candidate_ranges = &ranges[ranges.partition_point(|range| range.end <= start)..];
-    candidate_ranges.iter()
+    candidate_ranges
+        .iter()
         .take_while(move |range| range.start < end)
         .map(move |range| range.start.max(start)..range.end.min(end))
 }
@@ -66,7 +67,8 @@ impl GroupProgress {
         let (mut progress, lost_ranges) = (Self::default(), group_by_lane(&state.lost));
         // Treat lost jobs as unhandled, so that they are delivered if the backup has their events.
         for (lane, handled_ranges) in group_by_lane(&state.handled) {
-            let (ranges, lost_ranges) = (progress.handled_in_backup.entry(lane).or_default(), lane_ranges(&lost_ranges, lane));
+            let (ranges, lost_ranges) =
+                (progress.handled_in_backup.entry(lane).or_default(), lane_ranges(&lost_ranges, lane));
             for range in handled_ranges {
                 let mut start = range.start;
                 for gap in clip(lost_ranges, range.clone()) {

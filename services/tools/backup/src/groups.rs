@@ -142,7 +142,9 @@ impl GroupRestore<'_> {
                     outcome.restored_count += 1;
                     let dead_letters = progress.orphaned_dead_letters();
                     outcome.not_redrivable.extend((dead_letters > 0).then(|| (title.clone(), dead_letters)));
-                    outcome.redelivered_events.extend((redelivered_count > 0).then_some((title, redelivered_count)));
+                    outcome
+                        .redelivered_events
+                        .extend((redelivered_count > 0).then_some((title, redelivered_count)));
                 }
                 Err(error) => {
                     if matches!(

@@ -45,7 +45,8 @@ impl Connector {
 impl HttpConnector for Connector {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = |dialer: HttpDialer| Client::builder(TokioExecutor::new()).build(dialer);
-        let (plain_client, tls_client) = (client(HttpDialer::new(None, self.idle_timeout)), self.tls_dialer.clone().map(client));
+        let (plain_client, tls_client) =
+            (client(HttpDialer::new(None, self.idle_timeout)), self.tls_dialer.clone().map(client));
         Ok(HttpClient::new(StoreHttpService { plain_client, tls_client, idle_timeout: self.idle_timeout }))
     }
 }

@@ -46,11 +46,15 @@ impl<'a> KeyOrderedPublisher<'a> {
     pub async fn wait_for_key_order(&mut self, event: &Event) -> Result<(), PublishError> {
         let Some(key) = event.key.as_ref().map(|key| self.hasher.hash_one(key)) else { return Ok(()) };
         let partition = event.partition.unwrap_or_default();
-        if self.key_partitions.len() >= MAX_TRACKED_KEYS || self.key_partitions.get(&key).is_some_and(|last_partition| *last_partition != partition) {
+        if self.key_partitions.len() >= MAX_TRACKED_KEYS
+            || self.key_partitions.get(&key).is_some_and(|last_partition| *last_partition != partition)
+        {
             self.flush_barrier().await?;
         }
         self.key_partitions.insert(key, partition);
-        if let Some(instant) = self.clocks.passes_barrier_at(partition).filter(|instant| *instant > Instant::now()) {
+        if let Some(instant) =
+            self.clocks.passes_barrier_at(partition).filter(|instant| *instant > Instant::now())
+        {
             sleep_until(instant).await;
         }
         Ok(())
@@ -93,7 +97,8 @@ impl PartitionClocks {
     fn passes_barrier_at(&self, partition: Partition) -> Option<Instant> {
         let (newest_ms, observed_at) = self.barrier?;
         let skew_deadline = observed_at + MAX_CLOCK_SKEW;
-        let measured = |(time_ms, instant): &(u64, Instant)| *instant + Duration::from_millis(newest_ms + 1 - time_ms);
+        let measured =
+            |(time_ms, instant): &(u64, Instant)| *instant + Duration::from_millis(newest_ms + 1 - time_ms);
         Some(self.readings.get(&partition).map_or(skew_deadline, measured).min(skew_deadline))
     }
 }

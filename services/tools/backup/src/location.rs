@@ -56,7 +56,8 @@ impl Location {
             return Ok(());
         }
         Self::reject_file(location_text)?;
-        let to_error = |error| BackupError::Input(format!("cannot create directory {location_text}: {error}"));
+        let to_error =
+            |error| BackupError::Input(format!("cannot create directory {location_text}: {error}"));
         std::fs::create_dir_all(location_text).map_err(to_error)
     }
 
@@ -74,14 +75,19 @@ impl Location {
         if !FilePath::new(location_text).is_dir() {
             return Err(BackupError::Input(format!("directory {location_text} does not exist")));
         }
-        let store = LocalFileSystem::new_with_prefix(location_text)
-            .map_err(|error| BackupError::from_store_error(location_text, "open the directory".to_owned(), &error))?;
+        let store = LocalFileSystem::new_with_prefix(location_text).map_err(|error| {
+            BackupError::from_store_error(location_text, "open the directory".to_owned(), &error)
+        })?;
         // Remove a deleted stream's directory together with its last file.
         let store = store.with_fsync(true).with_automatic_cleanup(true);
         Ok(Self { store: Arc::new(store), root: Path::default(), name: location_text.into() })
     }
 
-    fn open_s3(location_text: &str, bucket_and_prefix: &str, idle_timeout: Duration) -> Result<Self, BackupError> {
+    fn open_s3(
+        location_text: &str,
+        bucket_and_prefix: &str,
+        idle_timeout: Duration,
+    ) -> Result<Self, BackupError> {
         let (bucket, prefix) = bucket_and_prefix.split_once('/').unwrap_or((bucket_and_prefix, ""));
         let root = Path::parse(prefix.trim_matches('/'))
             .map_err(|error| BackupError::Input(format!("{location_text}: {error}")))?;

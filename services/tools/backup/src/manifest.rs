@@ -214,16 +214,18 @@ impl StreamEntry {
         first_gap_index: usize,
         regions: &'a BTreeMap<RegionId, String>,
     ) -> impl Iterator<Item = String> + 'a {
-        self.lacking.iter().skip(first_gap_index).chain(&self.deferred).map(|LaneGap { lane, first, next, reason }| {
-            let region = regions.get(&lane.region).cloned().unwrap_or_else(|| lane.origin().to_string());
-            format!(
-                "{}/{}: offsets {first} to {} of partition {} from {region}: {reason}",
-                self.tenant,
-                self.name,
-                next.0.saturating_sub(1),
-                lane.partition
-            )
-        })
+        self.lacking.iter().skip(first_gap_index).chain(&self.deferred).map(
+            |LaneGap { lane, first, next, reason }| {
+                let region = regions.get(&lane.region).cloned().unwrap_or_else(|| lane.origin().to_string());
+                format!(
+                    "{}/{}: offsets {first} to {} of partition {} from {region}: {reason}",
+                    self.tenant,
+                    self.name,
+                    next.0.saturating_sub(1),
+                    lane.partition
+                )
+            },
+        )
     }
 
     pub fn settings(&self) -> Result<v1::StreamSettings, String> {

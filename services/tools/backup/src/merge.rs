@@ -136,7 +136,8 @@ impl LaneQueues {
     fn pop(&mut self) -> io::Result<Option<PackedBatch>> {
         let Some((.., lane)) = self.heads.pop_first() else { return Ok(None) };
         let queue = self.lanes.entry(lane).or_default();
-        let QueuedBatch { mut batch, spill_location } = queue.batches.pop_front().expect("a head is a queued batch");
+        let QueuedBatch { mut batch, spill_location } =
+            queue.batches.pop_front().expect("a head is a queued batch");
         if let Some(next) = queue.batches.front() {
             self.heads.insert(sort_key(&next.batch));
         } else if queue.unread_events > 0 {

@@ -45,11 +45,15 @@ impl OtherRegion {
     }
 
     /// Returns the streams of which this region retains older events, or `None` if it could not be queried.
-    pub async fn count_older_events(&self, trimmed_streams: &[TrimmedStream]) -> Option<Vec<StreamEventCount>> {
+    pub async fn count_older_events(
+        &self,
+        trimmed_streams: &[TrimmedStream],
+    ) -> Option<Vec<StreamEventCount>> {
         if self.nodes.is_empty() {
             return None;
         }
-        let requests = trimmed_streams.iter().cloned().map(|stream| count_older_events(stream, self.nodes.clone()));
+        let requests =
+            trimmed_streams.iter().cloned().map(|stream| count_older_events(stream, self.nodes.clone()));
         let counts: Vec<StreamEventCount> =
             stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await.ok()?;
         Some(counts.into_iter().filter(|count| count.events > 0).collect())
@@ -68,7 +72,9 @@ async fn count_older_events(
         )));
     };
     let events = match response.map_err(BackupError::from) {
-        Ok(response) if response.stream_id == end.stream.0 => retained_ranges.count_older_retained(&end, &response.lanes),
+        Ok(response) if response.stream_id == end.stream.0 => {
+            retained_ranges.count_older_retained(&end, &response.lanes)
+        }
         Ok(_) => 0,
         // Give no warning if the stream is deleted or the client lacks permission.
         Err(error) if error.is_not_found() || error.is_denied() => 0,

@@ -223,7 +223,8 @@ impl PackedBatch {
 
 /// Returns the byte offset at which a pack's index ends, given the pack's first bytes.
 pub(crate) fn index_end_byte(prefix: &[u8]) -> Result<usize, String> {
-    let after_magic = prefix.strip_prefix(MAGIC).ok_or("the file is not a pack that this release can read")?;
+    let after_magic =
+        prefix.strip_prefix(MAGIC).ok_or("the file is not a pack that this release can read")?;
     let length = after_magic.first_chunk().ok_or("the pack is truncated")?;
     Ok(HEADER_BYTES + u32::from_le_bytes(*length) as usize)
 }
@@ -254,7 +255,8 @@ impl Pack {
             let batch = match batches.is_empty() {
                 true => {
                     let lacks_events = lane_progress.iter().any(|(segment, _)| segment.events > 0);
-                    lacks_events.then(|| Err("the pack contains fewer events than its index lists".to_owned()))
+                    lacks_events
+                        .then(|| Err("the pack contains fewer events than its index lists".to_owned()))
                 }
                 false => Some(next_batch(&mut batches, &mut lane_progress)),
             };
@@ -265,19 +267,24 @@ impl Pack {
 }
 
 /// Parses the next batch. `lane_progress` has each lane's outstanding event count and its next offset.
-fn next_batch(batches: &mut Bytes, lane_progress: &mut [(LaneSegment, Offset)]) -> Result<PackedBatch, String> {
+fn next_batch(
+    batches: &mut Bytes,
+    lane_progress: &mut [(LaneSegment, Offset)],
+) -> Result<PackedBatch, String> {
     if batches.len() < BATCH_HEADER_BYTES {
         return Err("the pack is truncated".to_owned());
     }
-    let (segment_index, hlc, length) = (batches.get_u32_le(), batches.get_u64_le(), batches.get_u32_le() as usize);
+    let (segment_index, hlc, length) =
+        (batches.get_u32_le(), batches.get_u64_le(), batches.get_u32_le() as usize);
     if batches.len() < length {
         return Err("the pack is truncated".to_owned());
     }
     let bytes = batches.split_to(length);
     let view = BatchView::new(&bytes).map_err(|error| error.to_string())?;
     let (base_offset, event_count) = (view.base_offset(), u32::try_from(view.records_count()).unwrap_or(0));
-    let (segment, next_offset) =
-        lane_progress.get_mut(segment_index as usize).ok_or("the pack contains a batch of an unknown lane")?;
+    let (segment, next_offset) = lane_progress
+        .get_mut(segment_index as usize)
+        .ok_or("the pack contains a batch of an unknown lane")?;
     let batch = PackedBatch { lane: segment.lane, hlc: Hlc(hlc), base_offset, event_count, bytes };
     let events_left = segment.events.checked_sub(u64::from(event_count));
     match events_left.filter(|_| base_offset >= *next_offset && batch.end_offset() <= segment.next) {

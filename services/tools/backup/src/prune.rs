@@ -77,7 +77,8 @@ struct LossTracker {
 
 impl LossTracker {
     fn add_retained(&mut self, entry: &StreamEntry) {
-        let (extents, retained) = (LaneRanges::from_entry(entry), self.retained_ranges.entry(entry.id).or_default());
+        let (extents, retained) =
+            (LaneRanges::from_entry(entry), self.retained_ranges.entry(entry.id).or_default());
         if retained.iter().all(|retained| extents.offsets_not_in(retained) > 0) {
             retained.push(extents);
         }
@@ -148,15 +149,17 @@ pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<Prune
             is_kept,
         });
         if is_kept {
-            let packs_to_remove = streams.into_iter().flat_map(|StreamEntry { id, packs: packs_to_remove, .. }| {
-                packs_to_remove.into_iter().map(move |pack| (id, pack.backup, pack.blake3))
-            });
+            let packs_to_remove =
+                streams.into_iter().flat_map(|StreamEntry { id, packs: packs_to_remove, .. }| {
+                    packs_to_remove.into_iter().map(move |pack| (id, pack.backup, pack.blake3))
+                });
             needed_packs.extend(packs_to_remove);
         }
     }
     backups.reverse();
     // Keep packs written for a backup that is newer than the latest complete one, because it may still be running.
-    let is_finished = |pack: &PackEntry| latest_backup.is_some_and(|(latest_backup, _)| pack.backup <= latest_backup);
+    let is_finished =
+        |pack: &PackEntry| latest_backup.is_some_and(|(latest_backup, _)| pack.backup <= latest_backup);
     let packs_to_remove: Vec<_> = stored_packs
         .into_iter()
         .flat_map(|(stream, packs_to_remove)| packs_to_remove.into_iter().map(move |pack| (stream, pack)))

@@ -191,7 +191,9 @@ pub async fn plan(
             archive.backup_numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
         let mut earlier_manifest = std::pin::pin!(archive.manifests(numbers));
         while let Some(earlier_manifest) = earlier_manifest.next().await {
-            if let Some(Manifest { number, .. }) = earlier_manifest.ok().filter(|earlier_manifest| has_stream(earlier_manifest, name)) {
+            if let Some(Manifest { number, .. }) =
+                earlier_manifest.ok().filter(|earlier_manifest| has_stream(earlier_manifest, name))
+            {
                 return Err(BackupError::Input(format!(
                     "backup {} in {} has {missing_description} {name}; to restore the stream from backup {number}, add \
                      --backup {number}",
@@ -214,7 +216,8 @@ pub async fn plan(
         let client = tenant_client(client, &entry.tenant, idle_timeout)?;
         let name = options.new_stream_name.clone().unwrap_or_else(|| entry.name.clone());
         let target = RestoreTarget { archive: &archive, entry, client: &client, name: &name, idle_timeout };
-        let (mut state, existing_settings, existing_events) = target.inspect(&mut progress, on_progress).await?;
+        let (mut state, existing_settings, existing_events) =
+            target.inspect(&mut progress, on_progress).await?;
         let mut restored_end = None;
         // A dead-letter stream that starts with the backup's events counts as complete, because restored queues append
         // to it and must not block a second run.
@@ -415,8 +418,9 @@ impl RestoreTarget<'_> {
             let state = if backup_counts.is_empty() { StreamState::Complete } else { StreamState::Empty };
             return Ok((state, ExistingEvents { events: existing_counts, deleted_events }));
         }
-        let has_more =
-            existing_counts.iter().any(|(partition, events)| backup_counts.get(partition).is_none_or(|backup_count| events > backup_count));
+        let has_more = existing_counts.iter().any(|(partition, events)| {
+            backup_counts.get(partition).is_none_or(|backup_count| events > backup_count)
+        });
         if has_more {
             return conflict("the stream already contains other events".to_owned());
         }
@@ -482,7 +486,7 @@ impl RestoreTarget<'_> {
             client: self.client.clone(),
             tenant: self.entry.tenant.clone(),
             name: self.name.to_owned(),
-             retained_ranges,
+            retained_ranges,
             end: end.clone(),
         }];
         let topology = self.client.admin().topology().await?;
@@ -656,7 +660,8 @@ pub async fn restore(
         return Err(BackupError::Input(conflict_message(&conflicts, plan.streams.len() > 1)));
     }
     let admin = client.admin();
-    let existing_tenants: Vec<String> = admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
+    let existing_tenants: Vec<String> =
+        admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
     let billing_tenants: BTreeSet<&String> = plan.manifest.terms.iter().flat_map(Terms::tenants).collect();
     for tenant in &plan.manifest.tenants {
         let is_needed = plan.manifest.access.is_some()
@@ -672,7 +677,8 @@ pub async fn restore(
             admin.create_service_account(name, description).await?;
         }
         // Keep existing home tenants, because changing one would move running clients to another tenant.
-        let home_tenants = if access.home_tenants.is_empty() { vec![] } else { admin.list_home_tenants().await? };
+        let home_tenants =
+            if access.home_tenants.is_empty() { vec![] } else { admin.list_home_tenants().await? };
         let has_home = |name: &str| home_tenants.iter().any(|home| home.principal == name);
         // Set home tenants before grants, whose order would otherwise choose an automatic home tenant.
         for (principal, home) in access.home_tenants.iter().filter(|(name, _)| !has_home(name)) {
@@ -699,8 +705,12 @@ pub async fn restore(
             StreamState::New | StreamState::Empty | StreamState::Partial(_) => {
                 let client = tenant_client(client, &stream.tenant, idle_timeout)?;
                 let total_streams = plan.streams.len();
-                let mut progress =
-                    Progress { completed_streams: summary.streams, total_streams, events: summary.events, bytes: 0 };
+                let mut progress = Progress {
+                    completed_streams: summary.streams,
+                    total_streams,
+                    events: summary.events,
+                    bytes: 0,
+                };
                 let target = RestoreTarget {
                     archive: &plan.archive,
                     entry,
@@ -708,16 +718,20 @@ pub async fn restore(
                     name: &stream.name,
                     idle_timeout,
                 };
-                let mut size_limit = SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
+                let mut size_limit =
+                    SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
                 let failure =
-                    Box::pin(publish_missing(&target, stream, &mut size_limit, &mut progress, on_progress)).await;
+                    Box::pin(publish_missing(&target, stream, &mut size_limit, &mut progress, on_progress))
+                        .await;
                 // Reset the limit even after a failure, or the next run would take the raised limit for the original
                 // one.
                 Box::pin(size_limit.reset()).await?;
                 summary.events = progress.events;
                 match failure? {
                     Some(StreamFailure::Damaged(reason)) => summary.damaged_streams.push(finding(&reason)),
-                    Some(StreamFailure::TooLarge(reason)) => summary.oversized_event_streams.push(finding(&reason)),
+                    Some(StreamFailure::TooLarge(reason)) => {
+                        summary.oversized_event_streams.push(finding(&reason))
+                    }
                     None => summary.streams += 1,
                 }
             }
@@ -761,13 +775,17 @@ pub async fn restore(
     }
     for (tenant, groups) in &plan.manifest.share_groups {
         let admin = tenant_client(client, tenant, idle_timeout)?.admin();
-        summary.rejection_messages.extend(Box::pin(crate::share_groups::restore_missing(&admin, groups)).await?);
+        summary
+            .rejection_messages
+            .extend(Box::pin(crate::share_groups::restore_missing(&admin, groups)).await?);
     }
     if let Some(usage) = &plan.usage {
         let mut history = InvoiceHistory::default();
         match Box::pin(history.restore(&plan.archive, usage, &admin)).await {
             Ok(numbers) => summary.invoice_numbers = numbers,
-            Err(error) => summary.rejection_messages.push(format!("cannot restore the billing state: {error}")),
+            Err(error) => {
+                summary.rejection_messages.push(format!("cannot restore the billing state: {error}"))
+            }
         }
         summary.invoiced_through = history.last_invoiced_months;
     }
@@ -811,8 +829,8 @@ async fn publish_missing(
     let max_event_bytes = publisher.event_bytes();
     let mut ordered_publisher = KeyOrderedPublisher::new(&publisher);
     let damage = loop {
-        let decoded =
-            next_batch.and_then(|batch| batch.map(|batch| Ok((batch.lane, decode_records(batch)?))).transpose());
+        let decoded = next_batch
+            .and_then(|batch| batch.map(|batch| Ok((batch.lane, decode_records(batch)?))).transpose());
         let (partition, events) = match decoded {
             Ok(Some((lane, records))) => (lane.partition, records.map(|record| record.event)),
             Ok(None) => break None,
@@ -854,7 +872,11 @@ async fn publish_missing(
         return Ok(Some(StreamFailure::Damaged(partial_message(&reason, restored_count))));
     }
     let ends = client.latest(&stream.name).await?.cursor;
-    let stored_events = ends.lanes().map(|(_, next_batch)| next_batch.0).sum::<u64>().saturating_sub(stream.existing_events.deleted_events);
+    let stored_events = ends
+        .lanes()
+        .map(|(_, next_batch)| next_batch.0)
+        .sum::<u64>()
+        .saturating_sub(stream.existing_events.deleted_events);
     if stored_events != stream.events {
         return Err(BackupError::Input(format!(
             "another client published to {}/{} during the restore: the stream has {stored_events} events, but the \

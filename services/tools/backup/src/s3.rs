@@ -129,7 +129,8 @@ mod tests {
         let authority = Authority::new("test", Validity::lasting(Duration::from_secs(3600))).unwrap();
         std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
         let (tls_url, pod_url) = (url.replace("http:", "https:"), format!("{url}/pod"));
-        let store_variables = [("AWS_ENDPOINT_URL", tls_url.as_str()), ("AWS_CA_BUNDLE", ca.to_str().unwrap())];
+        let store_variables =
+            [("AWS_ENDPOINT_URL", tls_url.as_str()), ("AWS_CA_BUNDLE", ca.to_str().unwrap())];
         let pod_variables = [
             ("AWS_CONTAINER_CREDENTIALS_FULL_URI", pod_url.as_str()),
             ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token.to_str().unwrap()),

@@ -95,7 +95,8 @@ impl<'a> SizeLimitOverride<'a> {
     }
 
     fn too_large_message(&self, reason: &str) -> String {
-        let raise_command = label_command(self.tenant, self.stream_name, Some(&LARGE_EVENT_BYTES.to_string()));
+        let raise_command =
+            label_command(self.tenant, self.stream_name, Some(&LARGE_EVENT_BYTES.to_string()));
         format!(
             "an event exceeds the stream's size limit, and the limit could not be raised ({reason}). Run \
              `{raise_command}`, then run the restore again to resume"

@@ -124,7 +124,8 @@ impl InvoiceHistory {
             rows.into_iter().filter_map(|row| Some((row.name, row.opening_balance?))).collect();
         for (name, balance) in balances {
             let carried_over = current_balances.get(&name) == Some(&balance);
-            self.last_invoiced_months.insert(name, InvoicedThrough { month: balance.invoiced_through, carried_over });
+            self.last_invoiced_months
+                .insert(name, InvoicedThrough { month: balance.invoiced_through, carried_over });
         }
         Ok(is_changed.then_some(self.numbers))
     }
@@ -139,7 +140,10 @@ impl InvoiceHistory {
                 BackupError::Input(format!("organisation {}: {}", row.name, error.message))
             })?;
             if let Some(balance) = balance {
-                balances.insert(row.name.clone(), v1::OpeningBalance { invoices: last_invoice, credit_notes: last_credit_note, ..balance });
+                balances.insert(
+                    row.name.clone(),
+                    v1::OpeningBalance { invoices: last_invoice, credit_notes: last_credit_note, ..balance },
+                );
             }
         }
         Ok(balances)
@@ -157,8 +161,11 @@ impl InvoiceHistory {
             Fact::Invoice(invoice) => {
                 let number: Option<u64> =
                     invoice.number.split_once('-').and_then(|(_, digits)| digits.parse().ok());
-                let highest_number =
-                    if invoice.kind() == v1::invoice::Kind::CreditNote { last_credit_note } else { last_invoice };
+                let highest_number = if invoice.kind() == v1::invoice::Kind::CreditNote {
+                    last_credit_note
+                } else {
+                    last_invoice
+                };
                 *highest_number = number.unwrap_or(0).max(*highest_number);
                 self.invoices
                     .entry(invoice.organisation_id)

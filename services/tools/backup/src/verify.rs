@@ -98,7 +98,12 @@ pub async fn verify(
                 }
             }
             let (events, bytes) = (report.events, report.bytes);
-            on_progress(Progress { completed_streams: index, total_streams: manifest.streams.len(), events, bytes });
+            on_progress(Progress {
+                completed_streams: index,
+                total_streams: manifest.streams.len(),
+                events,
+                bytes,
+            });
         }
         if findings.is_empty() && positions != entry.positions() {
             findings
@@ -155,7 +160,9 @@ impl LiveCluster {
 
     /// Returns a hasher limited to the offset ranges that this region stores of a stream.
     async fn comparable_ranges(&mut self, entry: &StreamEntry) -> Result<RangeHasher, BackupError> {
-        let Some((client, name)) = self.streams_by_id.get(&entry.id) else { return Ok(RangeHasher::default()) };
+        let Some((client, name)) = self.streams_by_id.get(&entry.id) else {
+            return Ok(RangeHasher::default());
+        };
         let extents = match client.admin().list_lanes(name).await {
             Ok(extents) => extents,
             Err(error) => {
@@ -169,7 +176,11 @@ impl LiveCluster {
         };
         let stored_ranges =
             extents.into_iter().map(|extent| (extent.lane.into(), (extent.start, extent.end)));
-        Ok(RangeHasher { stored_ranges: stored_ranges.collect(), hashed_ranges: Vec::new(), last_range_index: HashMap::new() })
+        Ok(RangeHasher {
+            stored_ranges: stored_ranges.collect(),
+            hashed_ranges: Vec::new(),
+            last_range_index: HashMap::new(),
+        })
     }
 
     /// Compares the hashed ranges with the region's disks, and returns the number of matching events.
@@ -194,16 +205,19 @@ impl LiveCluster {
         for (hashed_range, digest) in range_hasher.hashed_ranges.into_iter().zip(digests) {
             let Lane { partition, origin, .. } = hashed_range.lane.to_lane(entry.id);
             let region = self.regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
-            let description =
-                format!("offsets {} to {} of partition {partition} from {region}", hashed_range.first_offset, hashed_range.end_offset);
+            let description = format!(
+                "offsets {} to {} of partition {partition} from {region}",
+                hashed_range.first_offset, hashed_range.end_offset
+            );
             match digest {
                 Ok(digest) if digest.blake3 == *hashed_range.hasher.finalize().as_bytes() => {
                     matched_events += digest.events
                 }
                 Ok(digest) => match digest.damaged {
                     Some((damaged_offset, reason)) => {
-                        findings
-                            .push(format!("{description} are damaged in the cluster, at {damaged_offset}: {reason}"));
+                        findings.push(format!(
+                            "{description} are damaged in the cluster, at {damaged_offset}: {reason}"
+                        ));
                     }
                     None => mismatches.push((hashed_range, description)),
                 },
@@ -255,9 +269,18 @@ impl RangeHasher {
         if !self.stored_ranges.get(&lane).is_some_and(|(start, end)| (*start..*end).contains(&base)) {
             return;
         }
-        let adjacent_index = self.last_range_index.get(&lane).copied().filter(|&adjacent_index| self.hashed_ranges[adjacent_index].end_offset == base);
+        let adjacent_index = self
+            .last_range_index
+            .get(&lane)
+            .copied()
+            .filter(|&adjacent_index| self.hashed_ranges[adjacent_index].end_offset == base);
         let index = adjacent_index.unwrap_or_else(|| {
-            self.hashed_ranges.push(HashedRange { lane, first_offset: base, end_offset: base, hasher: blake3::Hasher::new() });
+            self.hashed_ranges.push(HashedRange {
+                lane,
+                first_offset: base,
+                end_offset: base,
+                hasher: blake3::Hasher::new(),
+            });
             self.hashed_ranges.len() - 1
         });
         self.last_range_index.insert(lane, index);

@@ -120,7 +120,10 @@ impl Set {
             }
         };
         for key in &self.remove_label {
-            budget.labels.remove(key).ok_or_else(|| unknown_item_error("label", key, budget.labels.keys()))?;
+            budget
+                .labels
+                .remove(key)
+                .ok_or_else(|| unknown_item_error("label", key, budget.labels.keys()))?;
         }
         budget.labels.extend(self.label.iter().cloned());
         budget.amount = self.amount.clone().unwrap_or(budget.amount);
@@ -188,7 +191,8 @@ pub async fn run(command: Command) -> Outcome {
         Command::Delete(Delete { budget_ref, ignore_not_found, connection }) => {
             let admin = connection.admin()?;
             if !admin.delete_budget(&budget_ref.organisation, &budget_ref.budget).await.map_err(to_failure)? {
-                let organisation_budgets = budget_ref.list_organisation_budgets(&admin).await.unwrap_or_default();
+                let organisation_budgets =
+                    budget_ref.list_organisation_budgets(&admin).await.unwrap_or_default();
                 let names: Vec<String> = organisation_budgets.into_iter().map(|budget| budget.name).collect();
                 return ignore_not_found.handle_missing(not_found(
                     &budget_ref.title(),

@@ -31,7 +31,8 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let dimension = if ["org", "organization"].contains(&args.by.as_str()) { "organisation" } else { &args.by };
+    let dimension =
+        if ["org", "organization"].contains(&args.by.as_str()) { "organisation" } else { &args.by };
     let request = v1::GetCostRequest {
         month: text::month_param(args.month),
         by: dimension.to_owned(),

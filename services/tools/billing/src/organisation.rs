@@ -158,7 +158,9 @@ fn tenant_mut<'a>(
 ) -> Result<&'a mut v1::OrganisationTenant, Failure> {
     match organisation.tenants.iter().position(|tenant| tenant.name == name) {
         Some(index) => Ok(&mut organisation.tenants[index]),
-        None => Err(unknown_item_error("tenant", name, organisation.tenants.iter().map(|tenant| &tenant.name))),
+        None => {
+            Err(unknown_item_error("tenant", name, organisation.tenants.iter().map(|tenant| &tenant.name)))
+        }
     }
 }
 
@@ -242,7 +244,11 @@ pub async fn run(command: Command) -> Outcome {
         }
         Command::Describe(Describe { organisation, json, connection }) => {
             let details = fetch_existing(&connection.admin()?, &organisation).await?;
-            if json { output::json(&to_json(&details)) } else { output::text(render_details(&details).text()) }?;
+            if json {
+                output::json(&to_json(&details))
+            } else {
+                output::text(render_details(&details).text())
+            }?;
         }
     }
     Ok(Exit::Ok)
@@ -386,7 +392,9 @@ mod tests {
     fn apply_update(original: v1::Organisation, args: &str) -> Result<v1::Organisation, String> {
         let Update { updates, removals, .. } =
             TestCli::parse_from(format!("update acme {args}").split(' ')).update;
-        let updated = removals.check_items_exist(&original).and_then(|()| updates.apply_to(removals.remove_from(original)));
+        let updated = removals
+            .check_items_exist(&original)
+            .and_then(|()| updates.apply_to(removals.remove_from(original)));
         updated.map_err(|failure| failure.message)
     }
 
@@ -397,10 +405,16 @@ mod tests {
 
     #[test]
     fn update_changes_only_given_fields() {
-        assert_eq!(apply_update(sample_organisation(), "--tenant shop --owner user:ada"), Ok(sample_organisation()));
+        assert_eq!(
+            apply_update(sample_organisation(), "--tenant shop --owner user:ada"),
+            Ok(sample_organisation())
+        );
         let updated = to_json(
-            &apply_update(sample_organisation(), "--remove-tenant lab --tenant-label shop:project=web --no-rate-card")
-                .unwrap(),
+            &apply_update(
+                sample_organisation(),
+                "--remove-tenant lab --tenant-label shop:project=web --no-rate-card",
+            )
+            .unwrap(),
         );
         assert_eq!(
             updated["tenants"],
@@ -432,7 +446,8 @@ mod tests {
 
     #[test]
     fn escapes_control_characters_in_display_name() {
-        let organisation = v1::Organisation { display_name: "Acme\nowners: \u{9b}2J".into(), ..sample_organisation() };
+        let organisation =
+            v1::Organisation { display_name: "Acme\nowners: \u{9b}2J".into(), ..sample_organisation() };
         for page in [render_details(&organisation), render_list(std::slice::from_ref(&organisation))] {
             assert!(page.text().contains(r"Acme\nowners: \u{9b}2J"), "{}", page.text());
         }

@@ -147,7 +147,8 @@ pub struct QuotaField {
 
 /// Returns every limit of `quota`, whether set or not.
 pub fn fields(quota: &v1::Quota) -> [QuotaField; 8] {
-    let new_field = |name, value, flag, formatter: fn(u64) -> String| QuotaField { name, value, flag, formatter };
+    let new_field =
+        |name, value, flag, formatter: fn(u64) -> String| QuotaField { name, value, flag, formatter };
     let format_byte_rate = |bytes| format!("{}/s", human::bytes(bytes));
     [
         new_field("ingress_bytes_per_second", quota.ingress_bytes_per_second, "ingress", format_byte_rate),
@@ -248,7 +249,8 @@ async fn delete_quota(admin: &Admin, subject: &v1::Quota) -> Result<bool, Failur
 
 async fn set(Set { subject, limits, connection }: &Set) -> Result<(), Failure> {
     let (admin, unlimited_quota) = (connection.admin()?, subject.unlimited_quota());
-    let existing_quota = fetch_quotas(&admin, &unlimited_quota).await?.quotas.into_iter().find_map(|row| row.quota);
+    let existing_quota =
+        fetch_quotas(&admin, &unlimited_quota).await?.quotas.into_iter().find_map(|row| row.quota);
     let quota = limits.apply_to(existing_quota.unwrap_or_else(|| unlimited_quota.clone()));
     let changed = match quota == unlimited_quota {
         true => delete_quota(&admin, &quota).await?,
@@ -266,7 +268,8 @@ async fn set(Set { subject, limits, connection }: &Set) -> Result<(), Failure> {
 }
 
 fn describe_limits(quota: &v1::Quota) -> String {
-    let format_limit = |field: QuotaField| Some(format!("{} {}", field.flag, (field.formatter)(field.value?)));
+    let format_limit =
+        |field: QuotaField| Some(format!("{} {}", field.flag, (field.formatter)(field.value?)));
     let limits: Vec<String> = fields(quota).into_iter().filter_map(format_limit).collect();
     let subject = human::escape(&subject_name(quota));
     if limits.is_empty() {

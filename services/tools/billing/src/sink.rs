@@ -130,7 +130,10 @@ async fn status(sinks: &SinkArgs, json: bool) -> Outcome {
     let usage_log_extent = usage_log_extent.inspect_err(|failure| {
         eprintln!("meridian: cannot determine the lag of the sinks: {}", failure.message)
     });
-    print_status(&meridian_sinks::read_statuses(&config, usage_log_extent.ok().as_ref()).map_err(to_failure)?, json)
+    print_status(
+        &meridian_sinks::read_statuses(&config, usage_log_extent.ok().as_ref()).map_err(to_failure)?,
+        json,
+    )
 }
 
 fn print_status(statuses: &[SinkStatus], json: bool) -> Outcome {
@@ -149,7 +152,10 @@ fn print_status(statuses: &[SinkStatus], json: bool) -> Outcome {
         Number("rejected"),
     ];
     let rows = statuses.iter().map(|sink| {
-        let exported_through = sink.through.map(|exported_through| timestamp::format_utc(exported_through.0)).unwrap_or_default();
+        let exported_through = sink
+            .through
+            .map(|exported_through| timestamp::format_utc(exported_through.0))
+            .unwrap_or_default();
         let lag = sink.frames_behind.map(human::count).unwrap_or_default();
         let counts = [sink.sent, sink.passed_over, sink.set_aside].map(human::count);
         [sink.name.clone(), sink.kind.clone(), exported_through, lag].into_iter().chain(counts).collect()

@@ -48,7 +48,11 @@ pub fn format_labels(labels: &Labels) -> String {
 }
 
 /// Builds the error for removing an item that does not exist, with suggestions from `names`.
-pub fn unknown_item_error<'a>(kind: &str, name: &str, names: impl IntoIterator<Item = &'a String>) -> Failure {
+pub fn unknown_item_error<'a>(
+    kind: &str,
+    name: &str,
+    names: impl IntoIterator<Item = &'a String>,
+) -> Failure {
     let suggestion = suggest::among(name, names.into_iter().map(String::as_str));
     Failure::input(meridian_terminal::human::escape(&format!(
         "cannot change or remove {kind} {name}: not found{suggestion}; nothing was changed"
@@ -68,7 +72,10 @@ mod tests {
             ["2026-12", "2027-01", "2026-03"]
         );
         for invalid_month in ["", "2026-13", "March", "2026-03-01"] {
-            assert!(parse(invalid_month).unwrap_err().contains("`last` are also accepted"), "{invalid_month:?}");
+            assert!(
+                parse(invalid_month).unwrap_err().contains("`last` are also accepted"),
+                "{invalid_month:?}"
+            );
         }
     }
 

@@ -234,7 +234,8 @@ mod tests {
 
     #[test]
     fn notes_which_usage_may_still_increase() {
-        let note = |sealed_through_ms| finality_note(&v1::GetUsageResponse { sealed_through_ms, ..sample_usage() });
+        let note =
+            |sealed_through_ms| finality_note(&v1::GetUsageResponse { sealed_through_ms, ..sample_usage() });
         assert!(note(0).contains("no usage window"));
         assert!(note(1_709_553_600_000).contains("sealed through 2024-03-04T12:00:00Z"));
         assert!(note(1_711_929_600_000).contains("all usage windows"));

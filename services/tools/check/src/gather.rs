@@ -37,7 +37,8 @@ pub async fn gather(target: &Target, timeout: Duration, log_lines: u32) -> Resul
     };
     let clients = target.all_region_clients(timeout).await?;
     let reachable_regions = overview.regions.iter().filter(|region| region.unreachable.is_empty());
-    let clients = reachable_regions.filter_map(|region| clients.iter().find(|client| client.name == region.name));
+    let clients =
+        reachable_regions.filter_map(|region| clients.iter().find(|client| client.name == region.name));
     let request = GetNodeRequest { measure: true, log_lines };
     let nodes =
         overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
@@ -104,7 +105,8 @@ async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeRepo
         if clock.is_none_or(|clock| clock.uncertainty_ms <= MAX_CLOCK_UNCERTAINTY_MS) {
             break;
         }
-        let retry_reading = fetch_diagnostics(admin, GetNodeRequest::default()).await.ok().and_then(|(_, clock)| clock);
+        let retry_reading =
+            fetch_diagnostics(admin, GetNodeRequest::default()).await.ok().and_then(|(_, clock)| clock);
         clock = clock.into_iter().chain(retry_reading).min_by_key(|clock| clock.uncertainty_ms);
     }
     Ok(NodeReport {

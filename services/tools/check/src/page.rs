@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn groups_findings_with_their_advice() {
         let clocks_ok = Finding::new(Check::Clocks, Verdict::Ok, "they agree");
-        let slow_disk = Finding::new(Check::DiskSync, Verdict::Problem, "a sync takes 200 ms").at_node("us", 3);
+        let slow_disk =
+            Finding::new(Check::DiskSync, Verdict::Problem, "a sync takes 200 ms").at_node("us", 3);
         let slow_disk = slow_disk.with_advice("Take a local disk", "docs/operate/nodes.md");
         let quorum_warning = Finding::new(Check::Quorum, Verdict::Warning, "two nodes").in_region("eu");
         let quorum_ok = Finding::new(Check::Quorum, Verdict::Ok, "three nodes").in_region("us");
@@ -94,7 +95,10 @@ mod tests {
              2 problems, 1 warning\n"
         );
         let full_report = render(&findings, &NodeNames::default(), true);
-        assert!(full_report.contains("fine     they agree\nfine     region us: three nodes\n"), "{full_report}");
+        assert!(
+            full_report.contains("fine     they agree\nfine     region us: three nodes\n"),
+            "{full_report}"
+        );
         assert_eq!(format_summary(&findings[3..]), "no problems or warnings");
         assert_eq!(format_summary(&findings[2..]), "1 warning, no problems");
     }

@@ -40,7 +40,8 @@ pub fn update<T>(
     let mut contexts = original_contexts.clone();
     let result = apply(&mut contexts)?;
     if contexts != original_contexts {
-        let edited_text = edit::apply_changes(&text, &original_contexts, &contexts).map_err(|error| file_error(&error))?;
+        let edited_text =
+            edit::apply_changes(&text, &original_contexts, &contexts).map_err(|error| file_error(&error))?;
         // Keep the edited text only if it parses to the intended contexts. Otherwise rewrite the whole file.
         let text = match parse(&edited_text) {
             Ok(parsed_contexts) if parsed_contexts == contexts => edited_text,
@@ -77,7 +78,10 @@ mod tests {
         let env_var = |env_var: &str| (env_var == "HOME").then(|| home.clone());
         // The link's target does not exist in the first iteration.
         for context in ["prod", "lab"] {
-            update(&env_var, |contexts| contexts.add(context_name(context), context_with_endpoint("a:1"), false)).unwrap();
+            update(&env_var, |contexts| {
+                contexts.add(context_name(context), context_with_endpoint("a:1"), false)
+            })
+            .unwrap();
             assert!(link.is_symlink() && target.is_file());
         }
         assert_eq!(load(&env_var).unwrap().iter().count(), 2);

@@ -306,7 +306,8 @@ impl Target {
             Ok(connect(&settings, vec![endpoint], options)?.admin())
         };
         let region = |region: &RegionEntry| {
-            let nodes = region.endpoints().into_iter().map(connect_to_node).collect::<Result<_, Failure>>()?;
+            let nodes =
+                region.endpoints().into_iter().map(connect_to_node).collect::<Result<_, Failure>>()?;
             Ok((region.name.clone(), nodes))
         };
         file.regions.iter().map(region).collect()

@@ -166,7 +166,11 @@ impl std::fmt::Display for DevEvent {
                 write!(f, "{node}: ready after {:.1} s, process {pid}", startup_time.as_secs_f64())
             }
             Self::NotReady { node, waited: startup_time } => {
-                write!(f, "{node}: not ready after {:.0} s; still trying, see its log", startup_time.as_secs_f64())
+                write!(
+                    f,
+                    "{node}: not ready after {:.0} s; still trying, see its log",
+                    startup_time.as_secs_f64()
+                )
             }
             Self::Died { node, reason } => write!(f, "{node}: died: {reason}"),
             Self::Removed { node } => write!(f, "{node}: removed from the cluster; it will not be restarted"),

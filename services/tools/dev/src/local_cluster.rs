@@ -60,7 +60,8 @@ impl LocalCluster {
         let dir = options.cluster_dir.canonicalize().map_err(io_error(&options.cluster_dir))?;
         let lock = DirLock::acquire(&dir, LOCK_FILE)?;
         let options = DevOptions { cluster_dir: dir.clone(), ..options };
-        let PreparedCluster { plan, configs, recreated_ca_path } = Plan::load_or_create(&options)?.prepare(&dir)?;
+        let PreparedCluster { plan, configs, recreated_ca_path } =
+            Plan::load_or_create(&options)?.prepare(&dir)?;
 
         let warnings =
             plan.two_node_regions().map(|region| DevEvent::NoFaultTolerance { region: region.clone() });
@@ -212,7 +213,9 @@ impl LocalCluster {
 
     fn node_handle(&self, name: &str) -> Result<&NodeHandle, DevError> {
         let index = self.plan.nodes.iter().position(|node| node.name == name);
-        index.and_then(|index| self.node_handles.get(index)).ok_or_else(|| DevError::NoSuchNode(name.to_owned()))
+        index
+            .and_then(|index| self.node_handles.get(index))
+            .ok_or_else(|| DevError::NoSuchNode(name.to_owned()))
     }
 
     fn log_tail(&self, name: &str) -> String {

@@ -97,7 +97,8 @@ impl PlannedNode {
     }
 
     fn ports(&self) -> Vec<(&'static str, u16)> {
-        let required_ports = [("client", self.client_port), ("peer", self.peer_port), ("admin", self.admin_port)];
+        let required_ports =
+            [("client", self.client_port), ("peer", self.peer_port), ("admin", self.admin_port)];
         required_ports.into_iter().chain(self.kafka_port.map(|port| ("kafka", port))).collect()
     }
 }
@@ -223,7 +224,11 @@ impl Plan {
         if let Some(requested) = &options.regions {
             let requested = join_names(&mut requested.iter());
             if requested != existing {
-                return Err(DevError::RegionsMismatch { dir: options.cluster_dir.clone(), existing, requested });
+                return Err(DevError::RegionsMismatch {
+                    dir: options.cluster_dir.clone(),
+                    existing,
+                    requested,
+                });
             }
         }
         if let Some(requested) = options.nodes_per_region {
@@ -278,8 +283,9 @@ impl Plan {
         // Save first, so that the ports and UUID stay the same even if this run is interrupted.
         self.save(cluster_dir)?;
         let planned_nodes = self.nodes.iter().filter(|node| !is_removed(node));
-        let mut configs =
-            planned_nodes.map(|node| self.write_node_config(node, cluster_dir)).collect::<Result<Vec<_>, _>>()?;
+        let mut configs = planned_nodes
+            .map(|node| self.write_node_config(node, cluster_dir))
+            .collect::<Result<Vec<_>, _>>()?;
         if !self.formatted {
             for config in &configs {
                 if !data_dir::is_formatted(config)? {

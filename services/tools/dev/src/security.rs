@@ -79,8 +79,12 @@ fn has_certificates(node: &NodeConfig) -> bool {
     let tls = &node.tls;
     let resolve = |file: &Option<PathBuf>| file.as_deref().map(|file| node.resolve_path(file));
     let is_valid = |audience, certificate, owner_key_path, ca| {
-        let files =
-            TlsFiles { certificate: resolve(certificate), key: resolve(owner_key_path), ca: resolve(ca), crl: None };
+        let files = TlsFiles {
+            certificate: resolve(certificate),
+            key: resolve(owner_key_path),
+            ca: resolve(ca),
+            crl: None,
+        };
         ServerTls::check(audience, files).is_ok()
     };
     is_valid(Audience::Clients, &tls.client_cert, &tls.client_key, &tls.client_ca)

@@ -289,7 +289,8 @@ impl NodeSupervisor {
     }
 
     fn report_death(&self, reason: String) {
-        let log = self.log.as_ref().map(|log| read_tail(&log.file, log.start_byte_offset)).unwrap_or_default();
+        let log =
+            self.log.as_ref().map(|log| read_tail(&log.file, log.start_byte_offset)).unwrap_or_default();
         let detailed_reason = last_error(&log).map(|line| format!("{reason}; last error: {line}"));
         self.state.send_replace(State::Dead(reason.clone(), log));
         self.emit(DevEvent::Died { node: self.node.name.clone(), reason: detailed_reason.unwrap_or(reason) });

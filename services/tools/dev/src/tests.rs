@@ -134,7 +134,8 @@ async fn second_run_resumes_same_cluster() {
     let file = dir.path().join("us-1/node.toml");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, format!("{text}\n[limits]\nsubscribers = 7\n")).unwrap();
-    let (local_cluster, _events) = start_cluster(test_options(dir.path()), in_process_launcher()).await.unwrap();
+    let (local_cluster, _events) =
+        start_cluster(test_options(dir.path()), in_process_launcher()).await.unwrap();
     assert_eq!(local_cluster.plan(), &first_plan);
     local_cluster.stop().await;
     assert_eq!(NodeConfig::load(&file).unwrap().limits.subscribers, 7);
@@ -152,8 +153,12 @@ async fn second_run_resumes_same_cluster() {
 async fn kafka_listeners_stay_enabled() {
     let dir = tempfile::tempdir().unwrap();
     let run_once = async |kafka| {
-        let dev_options =
-            DevOptions { kafka, regions: region_names(&["us"]), nodes_per_region: Some(2), ..test_options(dir.path()) };
+        let dev_options = DevOptions {
+            kafka,
+            regions: region_names(&["us"]),
+            nodes_per_region: Some(2),
+            ..test_options(dir.path())
+        };
         let (local_cluster, _events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
         let plan = local_cluster.plan().clone();
         let nodes = local_cluster.cluster_file().regions.remove(0).nodes;
@@ -178,7 +183,8 @@ async fn secure_cluster_stays_secure_after_move() {
     let dir = tempfile::tempdir().unwrap();
     let (original_dir, moved_dir) = (dir.path().join("first"), dir.path().join("second"));
     let run_with_events = async |cluster_dir: &Path, secure| {
-        let dev_options = DevOptions { secure, regions: region_names(&["us", "eu"]), ..test_options(cluster_dir) };
+        let dev_options =
+            DevOptions { secure, regions: region_names(&["us", "eu"]), ..test_options(cluster_dir) };
         let (local_cluster, mut events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
         let cluster = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
         local_cluster.stop().await;
@@ -226,7 +232,8 @@ async fn secure_cluster_stays_secure_after_move() {
     assert_ne!((read(&moved_dir, "pki/ca.crt"), read(&moved_dir, "eu-1/tls/peer.crt")), (ca, old_peer_cert));
 
     // Simulate a manually created CA.
-    let manual_ca = AuthorityDir::create(&moved_dir.join("pki"), "example.com", Duration::from_secs(3600)).unwrap();
+    let manual_ca =
+        AuthorityDir::create(&moved_dir.join("pki"), "example.com", Duration::from_secs(3600)).unwrap();
     let old_peer_cert = read(&moved_dir, "eu-1/tls/peer.crt");
     run_once(&moved_dir, false).await;
     assert_ne!(
@@ -264,7 +271,11 @@ async fn rejects_single_node_data_directory() {
 #[tokio::test]
 async fn resumes_after_node_replacement() {
     let dir = tempfile::tempdir().unwrap();
-    let dev_options = || DevOptions { regions: region_names(&["us"]), nodes_per_region: Some(3), ..test_options(dir.path()) };
+    let dev_options = || DevOptions {
+        regions: region_names(&["us"]),
+        nodes_per_region: Some(3),
+        ..test_options(dir.path())
+    };
     let (local_cluster, _events) = start_cluster(dev_options(), in_process_launcher()).await.unwrap();
     let [first_config, second_config] =
         [1, 2].map(|node| NodeConfig::load(&dir.path().join(format!("us-{node}/node.toml"))).unwrap());
@@ -277,7 +288,8 @@ async fn resumes_after_node_replacement() {
         ports.iter().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], *port))).collect::<Vec<_>>();
     let mut added_config = NodeConfig { file: dir.path().join("spare/node.toml"), ..first_config.clone() };
     added_config.node.id = meridian_types::NodeId(9);
-    (added_config.listen.client, added_config.listen.peer, added_config.listen.admin) = (listen[0], listen[1], listen[2]);
+    (added_config.listen.client, added_config.listen.peer, added_config.listen.admin) =
+        (listen[0], listen[1], listen[2]);
     added_config.node.advertise_peer = Some(format!("http://{}", listen[1]));
     added_config.node.advertise_client = Some(format!("http://{}", listen[0]));
     std::fs::create_dir(dir.path().join("spare")).unwrap();
@@ -303,15 +315,17 @@ async fn resumes_after_node_replacement() {
 #[tokio::test]
 async fn rejects_invalid_options_with_specific_errors() {
     let dir = tempfile::tempdir().unwrap();
-    let start_error =
-        async |options: DevOptions| start_cluster(options, in_process_launcher()).await.unwrap_err().to_string();
+    let start_error = async |options: DevOptions| {
+        start_cluster(options, in_process_launcher()).await.unwrap_err().to_string()
+    };
     let defaults = || test_options(dir.path());
     for nodes in [0, 22, u32::MAX] {
         let message = start_error(DevOptions { nodes_per_region: Some(nodes), ..defaults() }).await;
         assert!(message.contains(&format!("--nodes {nodes}: with 3 regions")), "{message}");
     }
     assert!(start_error(DevOptions { regions: Some(vec![]), ..defaults() }).await.contains("--regions"));
-    let duplicate_region_error = start_error(DevOptions { regions: region_names(&["us", "eu", "us"]), ..defaults() }).await;
+    let duplicate_region_error =
+        start_error(DevOptions { regions: region_names(&["us", "eu", "us"]), ..defaults() }).await;
     assert!(duplicate_region_error.contains("us is listed twice"), "{duplicate_region_error}");
     assert!(start_error(DevOptions { base_port: Some(65_400), ..defaults() }).await.contains("65602"));
     let wan = start_error(DevOptions { wan: Some("us-mars=1s".parse().unwrap()), ..defaults() }).await;
@@ -339,7 +353,8 @@ async fn rejects_invalid_options_with_specific_errors() {
     std::fs::remove_dir_all(dir.path().join("eu-1")).unwrap();
     let lost_data_error = start_error(defaults()).await;
     assert!(
-        lost_data_error.contains("eu-1: this directory contains no node data") && lost_data_error.contains("give it a new id"),
+        lost_data_error.contains("eu-1: this directory contains no node data")
+            && lost_data_error.contains("give it a new id"),
         "{lost_data_error}"
     );
 }
@@ -349,7 +364,9 @@ async fn starts_requested_nodes_per_region() {
     let dir = tempfile::tempdir().unwrap();
     let dev_options = || DevOptions { regions: region_names(&["us", "eu"]), ..test_options(dir.path()) };
     let (local_cluster, mut events) =
-        start_cluster(DevOptions { nodes_per_region: Some(3), ..dev_options() }, in_process_launcher()).await.unwrap();
+        start_cluster(DevOptions { nodes_per_region: Some(3), ..dev_options() }, in_process_launcher())
+            .await
+            .unwrap();
     while let Ok(event) = events.try_recv() {
         assert!(!matches!(event, DevEvent::NoFaultTolerance { .. }), "{event}");
     }
@@ -399,10 +416,11 @@ async fn starts_requested_nodes_per_region() {
     local_cluster.wait_ready("us-2", Duration::from_secs(20)).await.unwrap();
     local_cluster.stop().await;
 
-    let mismatch_error = start_cluster(DevOptions { nodes_per_region: Some(1), ..dev_options() }, in_process_launcher())
-        .await
-        .unwrap_err()
-        .to_string();
+    let mismatch_error =
+        start_cluster(DevOptions { nodes_per_region: Some(1), ..dev_options() }, in_process_launcher())
+            .await
+            .unwrap_err()
+            .to_string();
     assert!(mismatch_error.contains("with 3 in region us, not 1"), "{mismatch_error}");
     let (local_cluster, _events) = start_cluster(dev_options(), in_process_launcher()).await.unwrap();
     assert_eq!(local_cluster.plan(), &plan, "the existing plan is reused");
@@ -417,13 +435,15 @@ async fn warns_about_two_nodes_but_not_one() {
         regions: region_names(&["us"]),
         ..test_options(&dir.path().join(name))
     };
-    let (local_cluster, mut events) = start_cluster(with_nodes(2, "two"), in_process_launcher()).await.unwrap();
+    let (local_cluster, mut events) =
+        start_cluster(with_nodes(2, "two"), in_process_launcher()).await.unwrap();
     let warning =
         wait_for_event(&mut events, |e| matches!(e, DevEvent::NoFaultTolerance { .. })).await.to_string();
     assert!(warning.starts_with("us: warning: a region with two nodes cannot tolerate"), "{warning}");
     local_cluster.stop().await;
 
-    let (local_cluster, mut events) = start_cluster(with_nodes(1, "one"), in_process_launcher()).await.unwrap();
+    let (local_cluster, mut events) =
+        start_cluster(with_nodes(1, "one"), in_process_launcher()).await.unwrap();
     let node = &local_cluster.plan().nodes[0];
     assert_eq!((node.id.get(), node.name.as_str()), (1, "us-1"));
     let config = NodeConfig::load(&node.config_file(local_cluster.dir())).unwrap();
@@ -467,7 +487,8 @@ async fn base_port_sets_every_port() {
 #[tokio::test]
 async fn restarts_dead_node_only_on_request() {
     let dir = tempfile::tempdir().unwrap();
-    let (local_cluster, mut events) = start_cluster(test_options(dir.path()), in_process_launcher()).await.unwrap();
+    let (local_cluster, mut events) =
+        start_cluster(test_options(dir.path()), in_process_launcher()).await.unwrap();
     std::fs::write(dir.path().join("eu-1/die"), "").unwrap();
     let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
     assert_eq!(death_event, DevEvent::Died { node: "eu-1".into(), reason: "told to die".into() });
@@ -524,7 +545,11 @@ async fn kills_restarts_and_stops_processes() {
 async fn kills_and_restarts_node_by_name() {
     let dir = tempfile::tempdir().unwrap();
     let cluster_dir = dir.path().join("world");
-    let dev_options = DevOptions { regions: region_names(&["us"]), nodes_per_region: Some(3), ..test_options(&cluster_dir) };
+    let dev_options = DevOptions {
+        regions: region_names(&["us"]),
+        nodes_per_region: Some(3),
+        ..test_options(&cluster_dir)
+    };
     let (local_cluster, mut events) = start_cluster(dev_options, process_launcher(dir.path())).await.unwrap();
     let pids = || {
         ClusterFile::read(local_cluster.cluster_file_path()).unwrap().regions[0]
@@ -559,12 +584,14 @@ async fn startup_failure_includes_log_tail() {
     let exe = dir.path().join("broken");
     write_script(&exe, "#!/bin/sh\necho 'the volume is damaged' >&2\nexit 3\n");
     let cluster_dir = dir.path().join("world");
-    let error = start_cluster(test_options(&cluster_dir), Launcher::Processes { exe }).await.unwrap_err().to_string();
+    let error =
+        start_cluster(test_options(&cluster_dir), Launcher::Processes { exe }).await.unwrap_err().to_string();
     assert!(error.contains("us-1 exited before it was ready: exit status: 3"), "{error}");
     assert!(error.contains("the volume is damaged"), "{error}");
     assert!(!cluster_dir.join("cluster.json").exists());
 
     let exe = dir.path().join("absent");
-    let error = start_cluster(test_options(&cluster_dir), Launcher::Processes { exe }).await.unwrap_err().to_string();
+    let error =
+        start_cluster(test_options(&cluster_dir), Launcher::Processes { exe }).await.unwrap_err().to_string();
     assert!(error.contains("absent"), "{error}");
 }

@@ -174,8 +174,11 @@ impl Findings {
 
     fn check_raft_group(&mut self, error: Option<&StoreError>) {
         if let Some(error) = error {
-            let manual =
-                if matches!(error, StoreError::Damaged { .. }) { LOST_DISK_MANUAL_LINK } else { STARTUP_MANUAL_LINK };
+            let manual = if matches!(error, StoreError::Damaged { .. }) {
+                LOST_DISK_MANUAL_LINK
+            } else {
+                STARTUP_MANUAL_LINK
+            };
             self.add_with_advice(Verdict::Refused, error.to_string(), "", manual);
         }
     }
@@ -247,7 +250,8 @@ impl Findings {
         }
         for (shard, stored_shard) in &volume.contents.shards {
             if stored_shard.matches_index == Some(false) {
-                let message = format!("the index does not match the log of shard {}", names.format_shard(*shard));
+                let message =
+                    format!("the index does not match the log of shard {}", names.format_shard(*shard));
                 let advice = "Run `meridian node rebuild-index`; the next start then rebuilds the index by reading \
                  the whole volume";
                 self.add_with_advice(Verdict::Problem, message, advice, FORMATS_MANUAL_LINK);
@@ -275,9 +279,11 @@ impl Findings {
     }
 
     fn check_shards(&mut self, open_plans: &BTreeMap<ShardId, OpenPlan>, names: &DiskNames) {
-        let named_shards = || open_plans.iter().map(|(shard, open_plan)| (names.format_shard(*shard), open_plan));
+        let named_shards =
+            || open_plans.iter().map(|(shard, open_plan)| (names.format_shard(*shard), open_plan));
         for (shard, open_plan) in named_shards().filter(|(_, open_plan)| !open_plan.damaged_seqs.is_empty()) {
-            let damaged_ranges = open_plan.damaged_seqs.iter().map(|range| format_range(*range.start(), *range.end()));
+            let damaged_ranges =
+                open_plan.damaged_seqs.iter().map(|range| format_range(*range.start(), *range.end()));
             let message = format!("shard {shard} has missing or damaged frames: {}", listed(damaged_ranges));
             let advice = "The node can start. It does not serve these frames until it has fetched them from \
                  another replica or region";
@@ -286,14 +292,15 @@ impl Findings {
         for (shard, open_plan) in named_shards() {
             if let Some(first_missing_seq) = open_plan.doubt_from {
                 let reason = open_plan.damage_reason.unwrap_or_default();
-                let message = format!("shard {shard} may be missing frames from {first_missing_seq} onwards: {reason}");
+                let message =
+                    format!("shard {shard} may be missing frames from {first_missing_seq} onwards: {reason}");
                 let advice = "The node can start. It asks other replicas which frames were acknowledged, and only \
                  then can it lead these shards";
                 self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
             }
         }
-        for (shard, open_plan) in
-            named_shards().filter(|(_, open_plan)| open_plan.promise_maybe_lost && open_plan.doubt_from.is_none())
+        for (shard, open_plan) in named_shards()
+            .filter(|(_, open_plan)| open_plan.promise_maybe_lost && open_plan.doubt_from.is_none())
         {
             let message = format!("shard {shard}: {}", open_plan.damage_reason.unwrap_or_default());
             let advice =
@@ -386,7 +393,13 @@ mod tests {
     #[test]
     fn manual_links_resolve() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-        for manual in [STARTUP_MANUAL_LINK, LOST_DISK_MANUAL_LINK, DAMAGE_MANUAL_LINK, FULL_DISK_MANUAL_LINK, FORMATS_MANUAL_LINK] {
+        for manual in [
+            STARTUP_MANUAL_LINK,
+            LOST_DISK_MANUAL_LINK,
+            DAMAGE_MANUAL_LINK,
+            FULL_DISK_MANUAL_LINK,
+            FORMATS_MANUAL_LINK,
+        ] {
             let (file, heading) = manual.split_once('#').unwrap();
             let text = std::fs::read_to_string(root.join(file)).unwrap();
             let anchor = |line: &str| line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");

@@ -35,7 +35,12 @@ impl EntryFilter {
 }
 
 /// Prints the write rounds (group commits) that match `filter`, file by file.
-pub fn print_rounds(data_dir: &DataDirInspector, filter: &EntryFilter, names: &DiskNames, is_json: bool) -> Outcome {
+pub fn print_rounds(
+    data_dir: &DataDirInspector,
+    filter: &EntryFilter,
+    names: &DiskNames,
+    is_json: bool,
+) -> Outcome {
     let read_error = |error: std::io::Error| Failure {
         exit: Exit::CheckFailed,
         message: format!("cannot read the volume in {}: {error}", data_dir.root.display()),
@@ -50,7 +55,8 @@ pub fn print_rounds(data_dir: &DataDirInspector, filter: &EntryFilter, names: &D
     }
     let mut has_matches = false;
     for file in file_numbers.into_iter().filter(|file| filter.file.is_none_or(|filter| filter == *file)) {
-        let scanned_file = scan_file(data_dir.volume(), &data_dir.identity.secret, file).map_err(read_error)?;
+        let scanned_file =
+            scan_file(data_dir.volume(), &data_dir.identity.secret, file).map_err(read_error)?;
         for round in scanned_file
             .rounds
             .iter()

@@ -178,7 +178,10 @@ impl DataDirInspector {
             || StoredVolume::read(&self.volume, stored_index, on_progress),
             |volume| volume.as_ref().is_ok_and(|volume| !is_damaged_at_end(volume)),
         );
-        let open_plans = volume.as_ref().map(|volume| plan_shard_opens(volume, stored_index, local_region)).unwrap_or_default();
+        let open_plans = volume
+            .as_ref()
+            .map(|volume| plan_shard_opens(volume, stored_index, local_region))
+            .unwrap_or_default();
         // Check the lock again, because the node may have started during the read.
         self.lock_holder = self.lock_holder.take().or(lock_holder(&self.root)?);
         Ok(DataDirContents { index, lost_parts, catalog, placement, volume, open_plans })
@@ -192,8 +195,9 @@ impl DataDirInspector {
         let mut lost = data_dir::lost_raft_groups(&self.root, &*self.volume).map_err(to_io_error)?;
         // A node that has joined a cluster never has an empty catalog, so an empty one counts as lost. An earlier
         // start may have created it in place of the real one.
-        let is_catalog_empty =
-            catalog.as_ref().is_ok_and(|stored_catalog| stored_catalog.as_ref().is_none_or(|group| group.applied_entries == 0));
+        let is_catalog_empty = catalog.as_ref().is_ok_and(|stored_catalog| {
+            stored_catalog.as_ref().is_none_or(|group| group.applied_entries == 0)
+        });
         if is_catalog_empty
             && !lost.contains(&LostSubdirectory::Catalog)
             && data_dir::has_joined(&*self.volume).map_err(to_io_error)?
@@ -279,7 +283,8 @@ fn total_bytes(path: &Path) -> Result<u64, InspectError> {
 
 /// Returns an error if the current user may not read `path`.
 fn permission_error(path: &Path) -> Option<InspectError> {
-    let required_access = if path.is_dir() { AccessFlags::R_OK | AccessFlags::X_OK } else { AccessFlags::R_OK };
+    let required_access =
+        if path.is_dir() { AccessFlags::R_OK | AccessFlags::X_OK } else { AccessFlags::R_OK };
     matches!(access(path, required_access), Err(nix::errno::Errno::EACCES))
         .then(|| InspectError::PermissionDenied(path.to_owned()))
 }
@@ -348,9 +353,9 @@ fn plan_shard_opens(
     local_region: Option<(Origin, u16)>,
 ) -> BTreeMap<ShardId, OpenPlan> {
     let recovery = &volume.startup_recovery;
-    let local_shards = local_region
-        .into_iter()
-        .flat_map(|(origin, shards)| (0..shards).map(move |shard_no| ShardId { origin, no: ShardNo(shard_no) }));
+    let local_shards = local_region.into_iter().flat_map(|(origin, shards)| {
+        (0..shards).map(move |shard_no| ShardId { origin, no: ShardNo(shard_no) })
+    });
     let shards: BTreeSet<ShardId> = local_shards
         .chain(recovery.shards.keys().copied())
         .chain(index.marks.keys().copied())
@@ -359,8 +364,17 @@ fn plan_shard_opens(
     let plan_open = |shard: ShardId| {
         let applied_seq = index.marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
         let promised_epoch = recovery.promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
-        let is_past_incarnation = local_region.is_some_and(|(origin, _)| OpenPlan::is_past_incarnation(shard, origin, promised_epoch));
-        (shard, OpenPlan::new(recovery.shards.get(&shard), applied_seq, recovery.has_hidden_entries, is_past_incarnation))
+        let is_past_incarnation = local_region
+            .is_some_and(|(origin, _)| OpenPlan::is_past_incarnation(shard, origin, promised_epoch));
+        (
+            shard,
+            OpenPlan::new(
+                recovery.shards.get(&shard),
+                applied_seq,
+                recovery.has_hidden_entries,
+                is_past_incarnation,
+            ),
+        )
     };
     shards.into_iter().map(plan_open).collect()
 }

@@ -68,7 +68,8 @@ impl DiskNames {
         let (origin, number) = text.rsplit_once('/').ok_or_else(invalid_shard_error)?;
         let number = number.parse().map(meridian_types::ShardNo).map_err(|_| invalid_shard_error())?;
         let mut origins = self.regions.iter().flat_map(|(region, (_, current_incarnation))| {
-            (1..=current_incarnation.0).map(|number| Origin { region: *region, incarnation: Incarnation(number) })
+            (1..=current_incarnation.0)
+                .map(|number| Origin { region: *region, incarnation: Incarnation(number) })
         });
         match origins.find(|candidate| self.format_origin(*candidate) == origin) {
             Some(origin) => Ok(ShardId { origin, no: number }),

@@ -88,8 +88,13 @@ fn file_rows(volume: &StoredVolume) -> Vec<FileRow> {
 
 fn shard_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<ShardRow> {
     let (contents, recovery) = (&volume.contents, &volume.full_recovery);
-    let shard_ids: BTreeSet<ShardId> =
-        contents.shards.keys().chain(recovery.shards.keys()).chain(recovery.promises.keys()).copied().collect();
+    let shard_ids: BTreeSet<ShardId> = contents
+        .shards
+        .keys()
+        .chain(recovery.shards.keys())
+        .chain(recovery.promises.keys())
+        .copied()
+        .collect();
     let row = |id: ShardId| {
         let stored_shard = contents.shards.get(&id).cloned().unwrap_or_default();
         let recovered_shard = recovery.shards.get(&id);
@@ -186,7 +191,8 @@ pub fn to_json(data_dir: &DataDirInspector, dir_contents: &DataDirContents, name
 pub fn render(data_dir: &DataDirInspector, dir_contents: &DataDirContents, names: &DiskNames) -> Page {
     let mut page = Page::default();
     let (identity, disk_usage) = (&data_dir.identity, &data_dir.usage);
-    let region = region_name(data_dir, dir_contents).map(|name| format!(" of region {name}")).unwrap_or_default();
+    let region =
+        region_name(data_dir, dir_contents).map(|name| format!(" of region {name}")).unwrap_or_default();
     page.line(format_args!("node {}{region}, cluster {}", identity.node, identity.cluster));
     page.line(format_args!(
         "disk {}, {}",

@@ -8,7 +8,8 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Limits, Record, accept, decode_foreign, layout, rewrite_producer,
+    BatchBuilder, BatchError, BatchView, Codec, Limits, Record, accept, decode_foreign, layout,
+    rewrite_producer,
 };
 use meridian_types::ProducerId;
 use meridian_types::limits::EVENT_BYTES;
@@ -82,13 +83,17 @@ pub(crate) fn convert(
     max_event_bytes: usize,
     skip_oversized: bool,
 ) -> Conversion {
-    let (conversion, limits) =
-        (Conversion { next_offset: start_offset, ..Conversion::default() }, Limits { event_bytes: max_event_bytes, ..Limits::DEFAULT });
+    let (conversion, limits) = (
+        Conversion { next_offset: start_offset, ..Conversion::default() },
+        Limits { event_bytes: max_event_bytes, ..Limits::DEFAULT },
+    );
     let mut converter = Converter { conversion, open_batch: None, limits, skip_oversized };
     let failure = converter.convert_all(fetched).err();
     match converter.finish_open_batch() {
         Ok(()) => Conversion { error: failure, ..converter.conversion },
-        Err(error) => Conversion { next_offset: start_offset, error: Some(error.into()), ..Conversion::default() },
+        Err(error) => {
+            Conversion { next_offset: start_offset, error: Some(error.into()), ..Conversion::default() }
+        }
     }
 }
 
@@ -115,8 +120,11 @@ impl Converter {
             }
             let view = BatchView::new(&batch)?;
             let first_offset = KafkaOffset(view.base_offset().0);
-            let end_offset = first_offset.plus(u64::from(view.last_offset_delta().max(0).cast_unsigned()) + 1);
-            while let Some((producer, _)) = aborted_transactions.pop_if(|(_, first_offset)| *first_offset < end_offset) {
+            let end_offset =
+                first_offset.plus(u64::from(view.last_offset_delta().max(0).cast_unsigned()) + 1);
+            while let Some((producer, _)) =
+                aborted_transactions.pop_if(|(_, first_offset)| *first_offset < end_offset)
+            {
                 aborted_producers.insert(producer);
             }
             let is_aborted = view.is_transactional() && aborted_producers.contains(&view.producer_id());
@@ -124,8 +132,10 @@ impl Converter {
                 aborted_producers.remove(&view.producer_id());
             } else if !is_aborted && end_offset > self.conversion.next_offset && view.records_count() > 0 {
                 let can_merge = self.open_batch.is_some()
-                    || first_batch_len(&records).is_some_and(|next_batch_len| next_batch_len < SMALL_BATCH_BYTES);
-                let can_reuse = first_offset >= self.conversion.next_offset && !(length < SMALL_BATCH_BYTES && can_merge);
+                    || first_batch_len(&records)
+                        .is_some_and(|next_batch_len| next_batch_len < SMALL_BATCH_BYTES);
+                let can_reuse =
+                    first_offset >= self.conversion.next_offset && !(length < SMALL_BATCH_BYTES && can_merge);
                 if !(can_reuse && self.try_reuse_batch(&batch, first_offset)?) {
                     let codec = view.codec().unwrap_or_default();
                     decode_foreign(&batch, &DECODE_LIMITS)?
@@ -140,7 +150,8 @@ impl Converter {
 
     /// Reuses a batch without re-encoding its records. Returns `false` if Meridian would reject it.
     fn try_reuse_batch(&mut self, batch: &[u8], first_offset: KafkaOffset) -> Result<bool, BatchError> {
-        let Ok((batch, info)) = rewrite_producer(batch, None).and_then(|batch| accept(batch, &self.limits)) else {
+        let Ok((batch, info)) = rewrite_producer(batch, None).and_then(|batch| accept(batch, &self.limits))
+        else {
             return Ok(false);
         };
         self.finish_open_batch()?;
@@ -184,7 +195,11 @@ impl Converter {
     fn finish_open_batch(&mut self) -> Result<(), BatchError> {
         if let Some((builder, offset_runs)) = self.open_batch.take() {
             let event_count = builder.events();
-            self.conversion.batches.push(ConvertedBatch { batch: builder.build()?, event_count, offset_runs });
+            self.conversion.batches.push(ConvertedBatch {
+                batch: builder.build()?,
+                event_count,
+                offset_runs,
+            });
         }
         Ok(())
     }

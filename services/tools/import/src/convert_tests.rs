@@ -69,8 +69,13 @@ fn decoded_events(conversion: &Conversion) -> Vec<Event> {
 /// Returns the Kafka offsets of the converted events, and asserts that each equals its event's value.
 fn checked_kafka_offsets(conversion: &Conversion) -> Vec<u64> {
     let batch_offsets = |converted: &ConvertedBatch| {
-        let offset_of =
-            |event_number| converted.offset_runs.iter().rfind(|run| run.0 <= event_number).map(|run| run.1.0 + event_number - run.0);
+        let offset_of = |event_number| {
+            converted
+                .offset_runs
+                .iter()
+                .rfind(|run| run.0 <= event_number)
+                .map(|run| run.1.0 + event_number - run.0)
+        };
         (0..u64::from(converted.event_count)).filter_map(offset_of).collect::<Vec<u64>>()
     };
     let offsets: Vec<u64> = conversion.batches.iter().flat_map(batch_offsets).collect();
@@ -88,7 +93,10 @@ fn preserves_records_and_removes_holes_for_every_codec() {
         assert_eq!(checked_kafka_offsets(&conversion), [5, 6, 7]);
         assert_eq!(conversion.batches[0].batch[HEADER_BYTES..], contiguous_log[0][HEADER_BYTES..]);
         assert_eq!(checked_kafka_offsets(&convert_batches(&contiguous_log, 6)), [6, 7]);
-        assert_eq!(checked_kafka_offsets(&convert_batches(&[encode_batch(&[5, 9, 10], compression, |_| {})], 2)), [5, 9, 10]);
+        assert_eq!(
+            checked_kafka_offsets(&convert_batches(&[encode_batch(&[5, 9, 10], compression, |_| {})], 2)),
+            [5, 9, 10]
+        );
     }
 }
 
@@ -113,14 +121,20 @@ fn copies_only_committed_events() {
         EVENT_BYTES,
         false,
     );
-    assert_eq!((checked_kafka_offsets(&conversion), conversion.next_offset), (vec![12, 13, 15], KafkaOffset(20)));
+    assert_eq!(
+        (checked_kafka_offsets(&conversion), conversion.next_offset),
+        (vec![12, 13, 15], KafkaOffset(20))
+    );
     assert_eq!(conversion.batches.len(), 1, "tiny batches are joined");
 }
 
 #[test]
 fn defers_truncated_batch() {
     let conversion = convert_batches(&[plain_batch(&[0]), plain_batch(&[1, 2])[..70].to_vec()], 0);
-    assert_eq!((checked_kafka_offsets(&conversion), conversion.next_offset, conversion.error), (vec![0], KafkaOffset(1), None));
+    assert_eq!(
+        (checked_kafka_offsets(&conversion), conversion.next_offset, conversion.error),
+        (vec![0], KafkaOffset(1), None)
+    );
 }
 
 #[test]
@@ -135,7 +149,10 @@ fn preserves_tombstones_duplicate_headers_and_append_times() {
     append_time_batch[layout::MAX_TIMESTAMP + 7] = 99;
     let crc = crc32c::crc32c(&append_time_batch[layout::ATTRIBUTES..]);
     append_time_batch[layout::CRC..layout::ATTRIBUTES].copy_from_slice(&crc.to_be_bytes());
-    assert_eq!(decoded_events(&convert_batches(&[append_time_batch], 0)), [Event { timestamp: Timestamp(99), ..event }]);
+    assert_eq!(
+        decoded_events(&convert_batches(&[append_time_batch], 0)),
+        [Event { timestamp: Timestamp(99), ..event }]
+    );
 
     let no_timestamp = encode_batch(&[0], Compression::None, |record| record.timestamp = -1);
     assert_eq!(decoded_events(&convert_batches(&[no_timestamp], 0))[0].timestamp, Timestamp(0));
@@ -155,7 +172,10 @@ fn stops_at_or_skips_oversized_event() {
         EVENT_BYTES,
         true,
     );
-    assert_eq!((checked_kafka_offsets(&with_skip), with_skip.skipped_offsets), (vec![0, 2], vec![KafkaOffset(1)]));
+    assert_eq!(
+        (checked_kafka_offsets(&with_skip), with_skip.skipped_offsets),
+        (vec![0, 2], vec![KafkaOffset(1)])
+    );
 }
 
 #[test]

@@ -34,7 +34,10 @@ pub enum ImportError {
 }
 
 /// Converts a rejection with `not_found_reason` into `Ok(None)`.
-pub(crate) fn none_if<T>(not_found_reason: Reason, result: Result<T, SdkError>) -> Result<Option<T>, SdkError> {
+pub(crate) fn none_if<T>(
+    not_found_reason: Reason,
+    result: Result<T, SdkError>,
+) -> Result<Option<T>, SdkError> {
     match result {
         Err(SdkError::Refused(error)) if error.reason == not_found_reason => Ok(None),
         result => result.map(Some),

@@ -100,12 +100,14 @@ impl GroupSync {
         self.last_set_positions.retain(|key, _| meridian_groups.contains_key(key));
         self.groups_with_local_members.retain(|key| meridian_groups.contains_key(key));
         self.switched_groups.retain(|key| meridian_groups.contains_key(key));
-        self.groups_with_local_members
-            .extend(meridian_groups.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
+        self.groups_with_local_members.extend(
+            meridian_groups.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()),
+        );
 
         // Evict expired lane starts, and those of streams that other clients also publish to. In such a stream a
         // group's imported position stops advancing, so retention can overtake it.
-        let mixed_streams = copiers.values().filter(|(copier, _)| copier.state().tail.first_mixed_offset.is_some());
+        let mixed_streams =
+            copiers.values().filter(|(copier, _)| copier.state().tail.first_mixed_offset.is_some());
         let mixed_streams: HashSet<&str> = mixed_streams.map(|(copier, _)| copier.stream.as_str()).collect();
         self.lane_starts_cache.retain(|stream, (fetched_at, _)| {
             fetched_at.elapsed() < POSITION_SYNC_INTERVAL && !mixed_streams.contains(stream.as_str())
@@ -201,13 +203,16 @@ impl GroupSync {
         let is_up_to_date = self.last_set_positions.get(&key).is_some_and(|(offsets, last_positions)| {
             *last_positions == desired_positions || (can_defer && offsets.elapsed() < POSITION_SYNC_INTERVAL)
         });
-        let Some(first_lane) = desired_positions.keys().next().copied().filter(|_| had_local_members || !is_up_to_date) else {
+        let Some(first_lane) =
+            desired_positions.keys().next().copied().filter(|_| had_local_members || !is_up_to_date)
+        else {
             return Ok(true);
         };
-        let (meridian_group, is_new) = match none_if(Reason::GroupNotFound, admin.get_group(stream, group).await)? {
-            Some(meridian_group) => (meridian_group, false),
-            None => admin.create_group(stream, group, StartFrom::Start, scope).await?,
-        };
+        let (meridian_group, is_new) =
+            match none_if(Reason::GroupNotFound, admin.get_group(stream, group).await)? {
+                Some(meridian_group) => (meridian_group, false),
+                None => admin.create_group(stream, group, StartFrom::Start, scope).await?,
+            };
         if let Some(scope) = scope.filter(|_| meridian_group.scope() != v1::GroupScope::Global) {
             // An earlier run created the group without `--global-groups`.
             admin.set_group_scope(stream, group, scope).await?;
@@ -217,18 +222,26 @@ impl GroupSync {
             name: group.to_owned(),
             is: GroupRecord { created_ms, at: offsets, has_moved },
         };
+        let journal_record = journal
+            .state()
+            .stream(first_lane.stream)
+            .and_then(|journal_record| journal_record.groups.get(group).cloned());
         let journal_record =
-            journal.state().stream(first_lane.stream).and_then(|journal_record| journal_record.groups.get(group).cloned());
-        let journal_record = journal_record.filter(|journal_record| !is_new && journal_record.created_ms == created_ms);
-        let (had_moved, imported_offsets) =
-            journal_record.map(|journal_record| (journal_record.has_moved, journal_record.at)).unwrap_or_default();
+            journal_record.filter(|journal_record| !is_new && journal_record.created_ms == created_ms);
+        let (had_moved, imported_offsets) = journal_record
+            .map(|journal_record| (journal_record.has_moved, journal_record.at))
+            .unwrap_or_default();
         let committed_offsets = meridian_group
             .committed
             .iter()
             .filter_map(|item| Some((Lane::try_from(item.lane.as_ref()?).ok()?, Offset(item.next))));
         let committed_offsets: Vec<(Lane, Offset)> =
             committed_offsets.filter(|(lane, _)| desired_positions.contains_key(lane)).collect();
-        if had_moved || (!is_new && (had_local_members || has_moved_locally(&committed_offsets, &imported_offsets, &desired_positions))) {
+        if had_moved
+            || (!is_new
+                && (had_local_members
+                    || has_moved_locally(&committed_offsets, &imported_offsets, &desired_positions)))
+        {
             if !had_moved {
                 journal.append(target, to_record(Vec::new(), true)).await?;
             }
@@ -240,10 +253,13 @@ impl GroupSync {
         let offsets: Vec<(Partition, Offset)> =
             desired_positions.iter().map(|(lane, (next_offset, _))| (lane.partition, *next_offset)).collect();
         let mut old_and_new_offsets = offsets.clone();
-        old_and_new_offsets.extend(committed_offsets.iter().map(|(lane, next_offset)| (lane.partition, *next_offset)));
+        old_and_new_offsets
+            .extend(committed_offsets.iter().map(|(lane, next_offset)| (lane.partition, *next_offset)));
         journal.append(target, to_record(old_and_new_offsets, false)).await?;
         let mut cursor = Cursor::start(first_lane.stream);
-        desired_positions.iter().for_each(|(lane, (next_offset, _))| cursor.set(lane.origin, lane.partition, *next_offset));
+        desired_positions
+            .iter()
+            .for_each(|(lane, (next_offset, _))| cursor.set(lane.origin, lane.partition, *next_offset));
         let notes = desired_positions.iter().filter(|(_, (_, note))| !note.is_empty());
         let notes =
             notes.map(|(lane, (_, note))| v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
@@ -271,7 +287,9 @@ fn clamp_to_retained(positions: &mut Positions, starts: &LaneStarts) -> bool {
 /// Returns a Kafka group's name on Meridian, which the Kafka listener also uses. Returns `None` if the id is too long,
 /// or if its escaped name is in `kafka_group_ids`.
 fn local_group_name(id: &str, kafka_group_ids: &HashSet<String>) -> Option<StreamName> {
-    group_ids::group_name_for(id).ok().filter(|name| name.as_str() == id || !kafka_group_ids.contains(name.as_str()))
+    group_ids::group_name_for(id)
+        .ok()
+        .filter(|name| name.as_str() == id || !kafka_group_ids.contains(name.as_str()))
 }
 
 /// Returns whether something other than an import changed the group's offsets on Meridian, such as a commit or a reset.
@@ -296,7 +314,8 @@ mod tests {
 
     #[test]
     fn escapes_invalid_group_id_unless_name_collides() {
-        let kafka_group_ids = HashSet::from(["billing", "my group", "a b", "_kafka.a_20b"].map(str::to_owned));
+        let kafka_group_ids =
+            HashSet::from(["billing", "my group", "a b", "_kafka.a_20b"].map(str::to_owned));
         let local_name = |id: &str| local_group_name(id, &kafka_group_ids).map(|name| name.to_string());
         assert_eq!(local_name("billing").as_deref(), Some("billing"));
         assert_eq!(local_name("my group").as_deref(), Some("_kafka.my_20group"));
@@ -308,7 +327,8 @@ mod tests {
     fn rewinds_group_only_from_imported_position() {
         let lane = Lane::default();
         let has_moved = |imported_offsets: &[u64], kafka_offset| {
-            let imported_offsets: Vec<_> = imported_offsets.iter().map(|next_offset| (lane.partition, Offset(*next_offset))).collect();
+            let imported_offsets: Vec<_> =
+                imported_offsets.iter().map(|next_offset| (lane.partition, Offset(*next_offset))).collect();
             has_moved_locally(
                 &[(lane, Offset(10))],
                 &imported_offsets,
@@ -326,7 +346,10 @@ mod tests {
     fn clamps_positions_to_retained_events() {
         let lane = |partition| Lane { partition: Partition(partition), ..Lane::default() };
         let positions_at = |offsets: [u64; 3]| -> Positions {
-            (0..).zip(offsets).map(|(item, next_offset)| (lane(item), (Offset(next_offset), "note".to_owned()))).collect()
+            (0..)
+                .zip(offsets)
+                .map(|(item, next_offset)| (lane(item), (Offset(next_offset), "note".to_owned())))
+                .collect()
         };
         let starts = LaneStarts::from([(lane(0), Offset(7)), (lane(1), Offset(7))]);
         let mut positions = positions_at([3, 9, 0]);
@@ -344,6 +367,8 @@ mod tests {
                 && blocks_publishers(GroupState::BadName, true)
                 && blocks_publishers(GroupState::AwaitingCopy, false)
         );
-        assert!(!blocks_publishers(GroupState::Queue, false) && !blocks_publishers(GroupState::Unknown, true));
+        assert!(
+            !blocks_publishers(GroupState::Queue, false) && !blocks_publishers(GroupState::Unknown, true)
+        );
     }
 }

@@ -70,7 +70,9 @@ impl ImportedTopic {
     fn uncopied_offsets(&self, end_offsets: &EndOffsets) -> u64 {
         self.partitions
             .iter()
-            .filter_map(|copier| Some(copier.state().next_kafka_offset.distance_to(*end_offsets.get(&copier.topic_partition)?)))
+            .filter_map(|copier| {
+                Some(copier.state().next_kafka_offset.distance_to(*end_offsets.get(&copier.topic_partition)?))
+            })
             .sum()
     }
 }
@@ -223,7 +225,9 @@ impl Import {
         // copied.
         let has_reached = |target: &EndOffsets| {
             partitions.iter().all(|copier| {
-                target.get(&copier.topic_partition).is_some_and(|end| *end <= copier.state().next_kafka_offset)
+                target
+                    .get(&copier.topic_partition)
+                    .is_some_and(|end| *end <= copier.state().next_kafka_offset)
             })
         };
         let covers_all = |target: &EndOffsets| {
@@ -231,10 +235,12 @@ impl Import {
         };
         match &self.catch_up_target {
             _ if has_reached(&stable_offsets) => {
-                (self.caught_up_as_of, self.catch_up_target) = (Some(now), Some((now, stable_offsets.clone())))
+                (self.caught_up_as_of, self.catch_up_target) =
+                    (Some(now), Some((now, stable_offsets.clone())))
             }
             Some((observed_at, target)) if has_reached(target) => {
-                (self.caught_up_as_of, self.catch_up_target) = (Some(*observed_at), Some((now, stable_offsets.clone())))
+                (self.caught_up_as_of, self.catch_up_target) =
+                    (Some(*observed_at), Some((now, stable_offsets.clone())))
             }
             Some((_, target)) if covers_all(target) => {}
             _ => self.catch_up_target = Some((now, stable_offsets.clone())),
@@ -254,7 +260,8 @@ impl Import {
             .iter()
             .map(|copier| (&copier.topic_partition, (copier, end_offsets[&copier.topic_partition])))
             .collect();
-        let groups = self.group_sync.sync_positions(&context, selection, kafka_groups, &copiers_by_partition).await?;
+        let groups =
+            self.group_sync.sync_positions(&context, selection, kafka_groups, &copiers_by_partition).await?;
 
         let topics: Vec<TopicProgress> = self
             .imported_topics
@@ -288,7 +295,10 @@ impl Import {
         for (name, imported) in &self.imported_topics {
             let Some(topic) = kafka_topics.get(name) else {
                 if self.deleted_topics.insert(name.clone()) {
-                    context.warn(deleted_topic_message(name, imported.uncopied_offsets(&self.last_known_end_offsets)));
+                    context.warn(deleted_topic_message(
+                        name,
+                        imported.uncopied_offsets(&self.last_known_end_offsets),
+                    ));
                 }
                 continue;
             };
@@ -304,7 +314,8 @@ impl Import {
                 all_copiers.push(Arc::clone(copier));
             }
         }
-        let leaders: BTreeSet<BrokerId> = all_copiers.iter().filter_map(|copier| copier.state().leader).collect();
+        let leaders: BTreeSet<BrokerId> =
+            all_copiers.iter().filter_map(|copier| copier.state().leader).collect();
         self.partitions.send_replace(all_copiers);
         for broker in leaders.into_iter().filter(|broker| self.brokers_with_tasks.insert(*broker)) {
             self.broker_tasks.spawn(copy_from_broker(
@@ -322,7 +333,8 @@ impl Import {
         self.skipped_topics.retain(|name| kafka_topics.contains_key(name));
         for (name, topic) in kafka_topics {
             let existing_topic = self.imported_topics.get(name);
-            let is_known = existing_topic.is_some_and(|imported| imported.partitions.len() >= topic.leaders.len());
+            let is_known =
+                existing_topic.is_some_and(|imported| imported.partitions.len() >= topic.leaders.len());
             if is_known || self.skipped_topics.contains(name) || !planner.is_selected(topic) {
                 continue;
             }
@@ -397,8 +409,10 @@ async fn checkpoint_partitions(
     let leaders: Vec<_> =
         new_copiers.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
     let start_offsets = context.kafka.list_offsets(&leaders, OffsetSpec::Start).await?;
-    let start_writes: Vec<_> =
-        new_copiers.iter().map(|copier| copier.record_start(start_offsets[&copier.topic_partition])).collect();
+    let start_writes: Vec<_> = new_copiers
+        .iter()
+        .map(|copier| copier.record_start(start_offsets[&copier.topic_partition]))
+        .collect();
     stream::iter(start_writes).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
     let checkpoints: Vec<_> =
         partitions.iter().map(|copier| copier.checkpoint(CHECKPOINT_IDLE_TIME)).collect();
@@ -424,7 +438,8 @@ async fn open_topic(
     let new_copiers = new_copiers.map(|partition| {
         PartitionCopier::open(context, (partition, source.id), (&plan.stream, &latest), max_event_bytes)
     });
-    let new_copiers: PartitionCopiers = stream::iter(new_copiers).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
+    let new_copiers: PartitionCopiers =
+        stream::iter(new_copiers).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
     partitions.extend(new_copiers);
     Ok(ImportedTopic { source, partitions })
 }

@@ -35,7 +35,8 @@ impl Journal {
     /// Opens the journal and reads its existing entries, without writing anything.
     pub async fn open(client: &Client, timeout: Duration) -> Result<Self, ImportError> {
         let options = ConsumerOptions { timeout, ..ConsumerOptions::default() };
-        let reader = JournalReader { consumer: client.consumer(JOURNAL_STREAM, options)?, next_offset: Offset::ZERO };
+        let reader =
+            JournalReader { consumer: client.consumer(JOURNAL_STREAM, options)?, next_offset: Offset::ZERO };
         let journal = Self {
             client: client.clone(),
             timeout,
@@ -120,8 +121,8 @@ impl Journal {
                 ImportError::Unreachable(format!("timed out reading stream {JOURNAL_STREAM}"))
             })?? {
                 Item::Event(event) if event.lane.origin == origin && event.offset == reader.next_offset => {
-                    let entry =
-                        serde_json::from_slice(&event.value.unwrap_or_default()).map_err(corrupt_state_error)?;
+                    let entry = serde_json::from_slice(&event.value.unwrap_or_default())
+                        .map_err(corrupt_state_error)?;
                     self.state().apply(entry);
                     reader.next_offset = event.offset.plus(1);
                 }

@@ -117,9 +117,11 @@ impl JournalState {
             (JournalRecord::Takes(source), _) => {
                 let previous_state =
                     self.0.remove(&stream).filter(|state| state.source.mismatch_reason(&source).is_none());
-                let (offset_maps, copied_counts, groups) =
-                    previous_state.map(|state| (state.offset_maps, state.copied_counts, state.groups)).unwrap_or_default();
-                self.0.insert(stream, StreamState { owner_run_id, source, offset_maps, copied_counts, groups });
+                let (offset_maps, copied_counts, groups) = previous_state
+                    .map(|state| (state.offset_maps, state.copied_counts, state.groups))
+                    .unwrap_or_default();
+                self.0
+                    .insert(stream, StreamState { owner_run_id, source, offset_maps, copied_counts, groups });
             }
             (JournalRecord::Offsets { partition, steps }, Some(owned_stream)) => {
                 owned_stream.offset_maps.entry(partition).or_default().apply(&steps);
@@ -208,14 +210,23 @@ mod tests {
                 serde_json::to_string(&JournalEntry { run: Uuid::from_u128(run), stream, says }).unwrap();
             journal.apply(serde_json::from_str(&text).unwrap());
         }
-        assert_eq!(journal.copied_count(stream, partition), CopiedCount { copied_events: 10, is_exact: true });
+        assert_eq!(
+            journal.copied_count(stream, partition),
+            CopiedCount { copied_events: 10, is_exact: true }
+        );
         assert_eq!(journal.stream(stream).unwrap().groups["g"], is);
-        assert_eq!((journal.destination_streams(&source_topic(1)), journal.destination_streams(&source_topic(2))), (vec![stream], vec![]));
+        assert_eq!(
+            (journal.destination_streams(&source_topic(1)), journal.destination_streams(&source_topic(2))),
+            (vec![stream], vec![])
+        );
         journal.apply(JournalEntry {
             run: Uuid::from_u128(2),
             stream,
             says: JournalRecord::Stores { partition },
         });
-        assert_eq!(journal.copied_count(stream, partition), CopiedCount { copied_events: 10, is_exact: false });
+        assert_eq!(
+            journal.copied_count(stream, partition),
+            CopiedCount { copied_events: 10, is_exact: false }
+        );
     }
 }

@@ -63,7 +63,8 @@ impl OffsetMap {
     /// Returns the number of the first event at or after `offset`.
     pub fn event_number_at(&self, offset: KafkaOffset) -> u64 {
         let (earlier_runs, later_runs) = self.runs.split_at(self.runs.partition_point(|run| run.1 <= offset));
-        let event_number = earlier_runs.last().map_or(0, |run| run.0.saturating_add(run.1.distance_to(offset)));
+        let event_number =
+            earlier_runs.last().map_or(0, |run| run.0.saturating_add(run.1.distance_to(offset)));
         later_runs.first().map_or(event_number, |next| event_number.min(next.0))
     }
 
@@ -71,7 +72,8 @@ impl OffsetMap {
     pub fn matches(&self, runs: &[OffsetRun], last_event_number: u64) -> bool {
         let Some((first_run, other_runs)) = runs.split_first() else { return true };
         self.offset_of(first_run.0) == Some(first_run.1)
-            && self.runs.get(self.count_runs_up_to(first_run.0)..self.count_runs_up_to(last_event_number)) == Some(other_runs)
+            && self.runs.get(self.count_runs_up_to(first_run.0)..self.count_runs_up_to(last_event_number))
+                == Some(other_runs)
     }
 
     /// Replaces the map from the start of `runs` onwards.
@@ -104,9 +106,9 @@ mod tests {
 
     fn runs_from(first_event_number: u64, offsets: &[u64]) -> Vec<OffsetRun> {
         let mut runs = Vec::new();
-        (first_event_number..)
-            .zip(offsets)
-            .for_each(|(event_number, offset)| OffsetRun(event_number, KafkaOffset(*offset)).append_to(&mut runs));
+        (first_event_number..).zip(offsets).for_each(|(event_number, offset)| {
+            OffsetRun(event_number, KafkaOffset(*offset)).append_to(&mut runs)
+        });
         runs
     }
 

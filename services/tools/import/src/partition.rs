@@ -122,9 +122,9 @@ impl PartitionCopier {
     /// after that offset, they count as lost.
     pub fn has_start_offset(&self) -> bool {
         let copied_events = self.state().tail.copied_events;
-        self.context
-            .journal
-            .with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(copied_events).is_some())
+        self.context.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| {
+            map.offset_of(copied_events).is_some()
+        })
     }
 
     /// Records the Kafka partition's start offset, even if it has no events.
@@ -141,8 +141,8 @@ impl PartitionCopier {
     /// Writes the count of copied events to the journal, if nothing was stored for `min_idle_time`.
     pub async fn checkpoint(&self, min_idle_time: Duration) -> Result<(), ImportError> {
         let is_due = |state: &CopierState| {
-            let is_recorded =
-                self.recorded_count() == CopiedCount { copied_events: state.tail.copied_events, is_exact: true };
+            let is_recorded = self.recorded_count()
+                == CopiedCount { copied_events: state.tail.copied_events, is_exact: true };
             !is_recorded && state.stable_since.is_some_and(|since| since.elapsed() >= min_idle_time)
         };
         // A running copier returns early if no checkpoint is due. A stopped copier takes the lock anyway, to wait for
@@ -158,7 +158,8 @@ impl PartitionCopier {
         }
         self.context.journal.check_ownership(self.destination_stream())?;
         self.state.lock().is_checkpointed = true;
-        let record = JournalRecord::Rests { partition: self.lane.partition, copied: state.tail.copied_events };
+        let record =
+            JournalRecord::Rests { partition: self.lane.partition, copied: state.tail.copied_events };
         self.context.journal.append(self.destination_stream(), record).await
     }
 
@@ -170,15 +171,19 @@ impl PartitionCopier {
     /// capped at the first event of another publisher, so the consumer may get duplicates but misses nothing.
     pub fn translate_offset(&self, next_offset: KafkaOffset) -> Offset {
         let CopiedTail { copied_events, first_mixed_offset, .. } = self.state().tail;
-        let event_number = self
-            .context
-            .journal
-            .with_offset_map(self.lane.stream, self.lane.partition, |map| map.event_number_at(next_offset));
+        let event_number =
+            self.context.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| {
+                map.event_number_at(next_offset)
+            });
         Offset(event_number.min(copied_events).min(first_mixed_offset.map_or(copied_events, |from| from.0)))
     }
 
     /// Handles the result of a fetch from `fetch_offset`. Returns `false` if the partition is temporarily unreadable.
-    pub async fn on_fetch(&self, fetch_offset: KafkaOffset, fetch_result: FetchResult) -> Result<bool, ImportError> {
+    pub async fn on_fetch(
+        &self,
+        fetch_offset: KafkaOffset,
+        fetch_result: FetchResult,
+    ) -> Result<bool, ImportError> {
         let mut has_stored = self.store_lock.lock().await;
         let outcome = match fetch_result {
             _ if self.state().next_kafka_offset != fetch_offset || self.state().is_stopped => Ok(()),
@@ -207,8 +212,8 @@ impl PartitionCopier {
         let checkpoint = (recorded_count, skip_options.assume_import_only);
         let tail =
             tail::read_tail(client, &self.stream, self.lane.partition, latest, checkpoint, *timeout).await?;
-        let next_offset =
-            journal.with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied_events));
+        let next_offset = journal
+            .with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied_events));
         if next_offset.is_none() && tail.copied_events > 0 {
             let reason = format!(
                 "stream {} contains events that were not imported from {}",
@@ -228,7 +233,8 @@ impl PartitionCopier {
         fetched: FetchedRecords,
         has_stored: &mut bool,
     ) -> Result<(), ImportError> {
-        let conversion = convert(fetched, fetch_offset, self.max_event_bytes, self.context.skip_options.oversized_events);
+        let conversion =
+            convert(fetched, fetch_offset, self.max_event_bytes, self.context.skip_options.oversized_events);
         for offset in &conversion.skipped_offsets {
             self.context.warn(format!(
                 "skipped an event that is too large: offset {} in {}",
@@ -243,15 +249,20 @@ impl PartitionCopier {
             // Send the first batch alone, so that it is stored entirely or not at all if the previous run had batches
             // in flight.
             let chunk;
-            (chunk, remaining_batches) =
-                remaining_batches.split_at(remaining_batches.len().min(if *has_stored { Client::BATCHES_AT_ONCE } else { 1 }));
-            let next_offset = remaining_batches.first().and_then(|batch| batch.offset_runs.first()).map_or(conversion.next_offset, |run| run.1);
+            (chunk, remaining_batches) = remaining_batches
+                .split_at(remaining_batches.len().min(if *has_stored { Client::BATCHES_AT_ONCE } else { 1 }));
+            let next_offset = remaining_batches
+                .first()
+                .and_then(|batch| batch.offset_runs.first())
+                .map_or(conversion.next_offset, |run| run.1);
             if !self.publish_batches(chunk, next_offset, *has_stored).await? {
                 return Ok(());
             }
             *has_stored = true;
         }
-        conversion.error.map_or(Ok(()), |convert_error| Err(self.to_error(&convert_error, conversion.next_offset)))
+        conversion
+            .error
+            .map_or(Ok(()), |convert_error| Err(self.to_error(&convert_error, conversion.next_offset)))
     }
 
     /// Advances to a later Kafka offset and records the skip in the journal. Otherwise a later run would report lost
@@ -264,13 +275,22 @@ impl PartitionCopier {
     }
 
     /// Records offset runs in the journal. Returns `false` if they were already recorded.
-    async fn record_offsets(&self, offset_runs: Vec<OffsetRun>, last_event_number: u64) -> Result<bool, ImportError> {
+    async fn record_offsets(
+        &self,
+        offset_runs: Vec<OffsetRun>,
+        last_event_number: u64,
+    ) -> Result<bool, ImportError> {
         let (journal, partition) = (&self.context.journal, self.lane.partition);
         journal.check_ownership(self.destination_stream())?;
-        if journal.with_offset_map(self.lane.stream, partition, |map| map.matches(&offset_runs, last_event_number)) {
+        if journal
+            .with_offset_map(self.lane.stream, partition, |map| map.matches(&offset_runs, last_event_number))
+        {
             return Ok(false);
         }
-        journal.append(self.destination_stream(), JournalRecord::Offsets { partition, steps: offset_runs }).await.map(|()| true)
+        journal
+            .append(self.destination_stream(), JournalRecord::Offsets { partition, steps: offset_runs })
+            .await
+            .map(|()| true)
     }
 
     /// Publishes batches, after which fetching continues at `next_offset`. Returns `false` if another import run stored
@@ -283,15 +303,21 @@ impl PartitionCopier {
     ) -> Result<bool, ImportError> {
         let ImportContext { client, journal, .. } = &*self.context;
         let CopiedTail { copied_events, mut session, mut first_mixed_offset } = self.state().tail;
-        let (mut offset_runs, mut first_event_numbers, mut end_event_number) = (Vec::new(), Vec::new(), copied_events);
+        let (mut offset_runs, mut first_event_numbers, mut end_event_number) =
+            (Vec::new(), Vec::new(), copied_events);
         for converted_batch in converted_batches {
-            converted_batch.offset_runs.iter().for_each(|run| OffsetRun(end_event_number + run.0, run.1).append_to(&mut offset_runs));
+            converted_batch
+                .offset_runs
+                .iter()
+                .for_each(|run| OffsetRun(end_event_number + run.0, run.1).append_to(&mut offset_runs));
             first_event_numbers.push(end_event_number);
             end_event_number += u64::from(converted_batch.event_count);
         }
         OffsetRun(end_event_number, next_offset).append_to(&mut offset_runs);
         if self.state().is_checkpointed {
-            journal.append(self.destination_stream(), JournalRecord::Stores { partition: self.lane.partition }).await?;
+            journal
+                .append(self.destination_stream(), JournalRecord::Stores { partition: self.lane.partition })
+                .await?;
             self.state.lock().is_checkpointed = false;
         }
         let has_recorded = self.record_offsets(offset_runs, end_event_number).await?;
@@ -306,11 +332,17 @@ impl PartitionCopier {
                 .iter()
                 .zip(&first_event_numbers)
                 .map(|(item, event_number)| rewrite_producer(&item.batch, session.producer(*event_number)));
-            let batches: Vec<Bytes> =
-                batches.collect::<Result<_, _>>().map_err(|error| self.to_error(&error.into(), next_offset))?;
+            let batches: Vec<Bytes> = batches
+                .collect::<Result<_, _>>()
+                .map_err(|error| self.to_error(&error.into(), next_offset))?;
             self.state.lock().stable_since = None;
-            let rejection = match client.publish_batches(self.destination_stream(), self.lane.partition, &batches).await {
-                Ok(stored_batches) if has_stored || stored_batches.iter().all(|batch| !batch.was_there) => break stored_batches,
+            let rejection = match client
+                .publish_batches(self.destination_stream(), self.lane.partition, &batches)
+                .await
+            {
+                Ok(stored_batches) if has_stored || stored_batches.iter().all(|batch| !batch.was_there) => {
+                    break stored_batches;
+                }
                 Ok(_) => None,
                 Err(SdkError::Refused(error))
                     if matches!(error.reason, Reason::OutOfSequence | Reason::ProducerExpired) =>
@@ -333,7 +365,10 @@ impl PartitionCopier {
                 },
                 _ if has_recorded && !has_stored => {
                     journal
-                        .append(self.destination_stream(), JournalRecord::Undo { partition: self.lane.partition })
+                        .append(
+                            self.destination_stream(),
+                            JournalRecord::Undo { partition: self.lane.partition },
+                        )
                         .await?;
                     return self.load_tail(&latest, checkpoint).await.map(|()| false);
                 }
@@ -360,7 +395,8 @@ impl PartitionCopier {
             }
         }
         let mut state = self.state.lock();
-        (state.tail, state.next_kafka_offset) = (CopiedTail { copied_events: end_event_number, session, first_mixed_offset }, next_offset);
+        (state.tail, state.next_kafka_offset) =
+            (CopiedTail { copied_events: end_event_number, session, first_mixed_offset }, next_offset);
         state.stable_since = Some(Instant::now());
         Ok(true)
     }

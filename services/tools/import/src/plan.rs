@@ -121,9 +121,16 @@ impl ImportPlan {
         }
         let topology = client.admin().topology().await?;
         let journal = Journal::open(&client, timeout).await?;
-        let context =
-            Arc::new(ImportContext { kafka, client, journal, timeout, skip_options, warnings: Default::default() });
-        let planner = Planner { context, selection, cluster_uuid: topology.cluster_uuid, region: topology.region };
+        let context = Arc::new(ImportContext {
+            kafka,
+            client,
+            journal,
+            timeout,
+            skip_options,
+            warnings: Default::default(),
+        });
+        let planner =
+            Planner { context, selection, cluster_uuid: topology.cluster_uuid, region: topology.region };
         let started_at = Instant::now();
         loop {
             match planner.plan_all(&kafka_topics).await {
@@ -158,7 +165,8 @@ impl Planner {
         kafka_topics: &BTreeMap<String, Topic>,
     ) -> Result<(Vec<TopicPlan>, Vec<String>), ImportError> {
         let kafka = &self.context.kafka;
-        let selected_topics: Vec<&Topic> = kafka_topics.values().filter(|topic| self.is_selected(topic)).collect();
+        let selected_topics: Vec<&Topic> =
+            kafka_topics.values().filter(|topic| self.is_selected(topic)).collect();
         if selected_topics.is_empty() {
             return Err(ImportError::Input(format!(
                 "the selection matches none of the {} topics visible to this Kafka user. A pattern is a \
@@ -176,14 +184,16 @@ impl Planner {
         );
         let mut offset_counts: BTreeMap<&str, u64> = BTreeMap::new();
         for (partition, _) in &partitions {
-            *offset_counts.entry(&partition.topic).or_default() += start_offsets[partition].distance_to(end_offsets[partition]);
+            *offset_counts.entry(&partition.topic).or_default() +=
+                start_offsets[partition].distance_to(end_offsets[partition]);
         }
-        let plans: Vec<_> = selected_topics.iter().map(|topic| self.plan_topic(topic, kafka_topics)).collect();
+        let plans: Vec<_> =
+            selected_topics.iter().map(|topic| self.plan_topic(topic, kafka_topics)).collect();
         let mut topics: Vec<TopicPlan> =
             stream::iter(plans).buffered(MAX_CONCURRENT_TOPIC_PLANS).try_collect().await?;
-        topics
-            .iter_mut()
-            .for_each(|plan| plan.offset_count = offset_counts.get(&*plan.topic).copied().unwrap_or_default());
+        topics.iter_mut().for_each(|plan| {
+            plan.offset_count = offset_counts.get(&*plan.topic).copied().unwrap_or_default()
+        });
         let mut groups = match self.selection.no_groups {
             true => Vec::new(),
             false => kafka.groups(|name| self.selection.includes_group(name)).await?,
@@ -193,7 +203,11 @@ impl Planner {
         let all_topic_names: Vec<&str> = kafka_topics.keys().map(String::as_str).collect();
         let selected_names: Vec<&str> = topics.iter().map(|plan| plan.topic.as_str()).collect();
         let group_names: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
-        self.context.warnings.lock().extend(self.selection.unmatched_pattern_warnings(&all_topic_names, &selected_names, &group_names));
+        self.context.warnings.lock().extend(self.selection.unmatched_pattern_warnings(
+            &all_topic_names,
+            &selected_names,
+            &group_names,
+        ));
         Ok((topics, groups.into_iter().map(|group| group.name).collect()))
     }
 
@@ -232,7 +246,8 @@ impl Planner {
             client.latest(&plan.stream).await?.cursor.lanes().any(|(_, next)| next > Offset::ZERO);
         // Reread the journal, because another import run may have started meanwhile.
         journal.refresh().await?;
-        let recorded_source = journal.state().stream(StreamId(row.id)).map(|stream_state| stream_state.source.clone());
+        let recorded_source =
+            journal.state().stream(StreamId(row.id)).map(|stream_state| stream_state.source.clone());
         plan.state = classify_stream(&plan, recorded_source.as_ref(), has_events, &self.region);
         self.check_earlier_import(plan).await
     }
@@ -343,7 +358,8 @@ fn check_second_import(
     let Some(row) = streams.into_iter().find(|row| earlier_streams.contains(&StreamId(row.id))) else {
         return Ok(None);
     };
-    let (topic, earlier_stream, new_stream) = (&plan.topic, row.name.unwrap_or_default().stream, &plan.stream);
+    let (topic, earlier_stream, new_stream) =
+        (&plan.topic, row.name.unwrap_or_default().stream, &plan.stream);
     if is_renamed {
         Ok(Some(format!(
             "topic {topic} was already imported into stream {earlier_stream}; importing it again into stream {new_stream}"
@@ -370,29 +386,33 @@ fn classify_stream(
 ) -> StreamState {
     let TopicPlan { topic, stream, partitions, settings, source, .. } = plan;
     let rename_hint = format!("delete the stream, or choose another stream with --rename {topic}=NAME");
-    if let Some(other_region) = settings.labels.get(IMPORT_REGION_LABEL).filter(|other_region| *other_region != region) {
+    if let Some(other_region) =
+        settings.labels.get(IMPORT_REGION_LABEL).filter(|other_region| *other_region != region)
+    {
         return StreamState::Conflict(format!(
             "stream {stream} is being imported in region {other_region}: resume the import with --region {other_region}"
         ));
     }
-    StreamState::Conflict(match recorded_source.map(|recorded_source| recorded_source.mismatch_reason(source)) {
-        Some(None) => return StreamState::Resumable,
-        Some(Some(reason)) if has_events => {
-            format!("cannot resume the import into stream {stream}, because {reason}; {rename_hint}")
-        }
-        None if has_events && settings.labels.contains_key(IMPORT_REGION_LABEL) => format!(
-            "cannot resume the import into stream {stream}: its import state is missing from stream \
+    StreamState::Conflict(
+        match recorded_source.map(|recorded_source| recorded_source.mismatch_reason(source)) {
+            Some(None) => return StreamState::Resumable,
+            Some(Some(reason)) if has_events => {
+                format!("cannot resume the import into stream {stream}, because {reason}; {rename_hint}")
+            }
+            None if has_events && settings.labels.contains_key(IMPORT_REGION_LABEL) => format!(
+                "cannot resume the import into stream {stream}: its import state is missing from stream \
              {JOURNAL_STREAM}. If the migration is finished, exclude the topic. Otherwise, import the topic into \
              another stream with --rename {topic}=NAME"
-        ),
-        None if has_events => format!("stream {stream} already contains other events; {rename_hint}"),
-        _ if settings.partitions < *partitions => format!(
-            "stream {stream} has {} partitions, but the topic has {partitions}: run `meridian stream \
+            ),
+            None if has_events => format!("stream {stream} already contains other events; {rename_hint}"),
+            _ if settings.partitions < *partitions => format!(
+                "stream {stream} has {} partitions, but the topic has {partitions}: run `meridian stream \
              update {stream} --partitions {partitions}`",
-            settings.partitions
-        ),
-        _ => return StreamState::Empty,
-    })
+                settings.partitions
+            ),
+            _ => return StreamState::Empty,
+        },
+    )
 }
 
 /// Derives stream settings with the topic's size limit and retention. A topic that is only compacted gets unlimited
@@ -403,10 +423,12 @@ fn stream_settings(partitions: u32, configs: &TopicConfig) -> v1::StreamSettings
     let retention_limit = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.delete);
     // Keep the compaction policy as a label, because Kafka Connect and Kafka Streams check that their topics are
     // compacted.
-    let compaction_label =
-        policy_list.filter(|_| policy.compact).map(|policy_list| (CleanupPolicy::LABEL.to_owned(), policy_list.clone()));
-    let max_bytes =
-        configs.get("max.message.bytes").filter(|bytes| !KAFKA_DEFAULT_MESSAGE_BYTES.contains(&bytes.as_str()));
+    let compaction_label = policy_list
+        .filter(|_| policy.compact)
+        .map(|policy_list| (CleanupPolicy::LABEL.to_owned(), policy_list.clone()));
+    let max_bytes = configs
+        .get("max.message.bytes")
+        .filter(|bytes| !KAFKA_DEFAULT_MESSAGE_BYTES.contains(&bytes.as_str()));
     let max_bytes = max_bytes.map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.clone()));
     v1::StreamSettings {
         partitions,
@@ -431,7 +453,16 @@ mod tests {
 
     fn plan(settings: v1::StreamSettings) -> TopicPlan {
         let (topic, stream, state) = ("t".to_owned(), "t".to_owned(), StreamState::New);
-        TopicPlan { topic, stream, partitions: 4, offset_count: 0, state, settings, source: source(1), settings_version: 1 }
+        TopicPlan {
+            topic,
+            stream,
+            partitions: 4,
+            offset_count: 0,
+            state,
+            settings,
+            source: source(1),
+            settings_version: 1,
+        }
     }
 
     #[test]
@@ -439,7 +470,12 @@ mod tests {
         let import_again = |earlier_stream_id, is_renamed| {
             let name = Some(v1::StreamRef { stream: "first".into(), ..Default::default() });
             let streams = vec![v1::Stream { id: 7, name, ..Default::default() }];
-            check_second_import(&plan(v1::StreamSettings::default()), &[StreamId(earlier_stream_id)], streams, is_renamed)
+            check_second_import(
+                &plan(v1::StreamSettings::default()),
+                &[StreamId(earlier_stream_id)],
+                streams,
+                is_renamed,
+            )
         };
         let reason = import_again(7, false).unwrap_err();
         assert!(reason.contains("--rename t=first") && reason.contains("--rename t=t"), "{reason}");
@@ -494,7 +530,10 @@ mod tests {
         };
         assert!(summary("delete", "1048588").is_empty());
         let joined_summary = summary("compact", "3000000").join(" and ");
-        assert!(joined_summary.starts_with("max.message.bytes=3000000 and cleanup.policy=compact ("), "{joined_summary}");
+        assert!(
+            joined_summary.starts_with("max.message.bytes=3000000 and cleanup.policy=compact ("),
+            "{joined_summary}"
+        );
     }
 
     #[test]

@@ -20,7 +20,8 @@ pub(crate) fn parse(text: &str) -> Properties {
             line += next;
         }
         let mut line_chars = line.chars();
-        let (key, delimiter) = unescape_until(&mut line_chars, |next| next.is_whitespace() || matches!(next, '=' | ':'));
+        let (key, delimiter) =
+            unescape_until(&mut line_chars, |next| next.is_whitespace() || matches!(next, '=' | ':'));
         let mut value = line_chars.as_str().trim_start();
         if delimiter.is_some_and(char::is_whitespace) {
             value = value.strip_prefix(['=', ':']).unwrap_or(value);

@@ -70,7 +70,10 @@ mod tests {
             PhaseInputs { idle_for: DRAINED_IDLE_TIME / 2, ..drained_inputs }.phase(),
             Phase::PublishersCanSwitch
         );
-        assert_eq!(PhaseInputs { has_kafka_readers: true, uncopied_offsets: 900, ..drained_inputs }.phase(), Phase::ReadersCanSwitch);
+        assert_eq!(
+            PhaseInputs { has_kafka_readers: true, uncopied_offsets: 900, ..drained_inputs }.phase(),
+            Phase::ReadersCanSwitch
+        );
         for time_lag in [None, Some(MAX_CAUGHT_UP_LAG * 2)] {
             assert_eq!(PhaseInputs { time_lag, ..drained_inputs }.phase(), Phase::Copying);
         }

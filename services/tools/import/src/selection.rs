@@ -43,8 +43,10 @@ pub struct Selection {
 impl Selection {
     pub(crate) fn includes_topic(&self, name: &str, is_internal: bool) -> bool {
         let selects_all_topics = self.topics.is_empty() && self.include.is_empty();
-        let is_matched = (selects_all_topics || matches_any(&self.include, name)) && !matches_any(&self.exclude, name);
-        self.topics.iter().any(|listed_topic| listed_topic == name) || (is_matched && !is_internal && !is_tool_topic(name))
+        let is_matched =
+            (selects_all_topics || matches_any(&self.include, name)) && !matches_any(&self.exclude, name);
+        self.topics.iter().any(|listed_topic| listed_topic == name)
+            || (is_matched && !is_internal && !is_tool_topic(name))
     }
 
     pub(crate) fn includes_group(&self, name: &str) -> bool {
@@ -57,7 +59,12 @@ impl Selection {
 
     /// Returns a warning for each pattern that matches nothing, which is probably a typo. `groups` are the groups that
     /// have read `imported_topics`.
-    pub(crate) fn unmatched_pattern_warnings(&self, all_topics: &[&str], imported_topics: &[&str], groups: &[&str]) -> Vec<String> {
+    pub(crate) fn unmatched_pattern_warnings(
+        &self,
+        all_topics: &[&str],
+        imported_topics: &[&str],
+        groups: &[&str],
+    ) -> Vec<String> {
         let mut warnings = Vec::new();
         for (option, patterns, names, kind) in [
             ("--include", &self.include, imported_topics, "imported topic"),
@@ -134,7 +141,8 @@ mod tests {
             groups: vec!["biling".parse().unwrap()],
             ..Selection::default()
         };
-        let unmatched = selection.unmatched_pattern_warnings(&TOPICS, &selected_topics(&selection), &["billing"]);
+        let unmatched =
+            selection.unmatched_pattern_warnings(&TOPICS, &selected_topics(&selection), &["billing"]);
         assert_eq!(unmatched.len(), 2, "{unmatched:?}");
         assert!(
             unmatched[0].starts_with("--include 'ordres.*'") && unmatched[1].starts_with("--groups 'biling'")

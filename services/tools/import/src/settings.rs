@@ -73,9 +73,12 @@ impl KafkaSettings {
     }
 
     fn parse_settings(bootstrap_servers: Option<&str>, properties: &Properties) -> Result<Self, String> {
-        let bootstrap_servers = bootstrap_servers.or(first_value(properties, &["bootstrap.servers", "metadata.broker.list"]));
-        let bootstrap_servers = bootstrap_servers.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty());
-        let bootstrap_servers: Vec<Address> = bootstrap_servers.map(Address::parse).collect::<Result<_, _>>()?;
+        let bootstrap_servers =
+            bootstrap_servers.or(first_value(properties, &["bootstrap.servers", "metadata.broker.list"]));
+        let bootstrap_servers =
+            bootstrap_servers.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty());
+        let bootstrap_servers: Vec<Address> =
+            bootstrap_servers.map(Address::parse).collect::<Result<_, _>>()?;
         if bootstrap_servers.is_empty() {
             return Err("no Kafka broker is specified: add --bootstrap-server HOST:PORT".to_owned());
         }
@@ -114,11 +117,15 @@ fn first_value<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str>
 fn read_credentials(properties: &Properties) -> Result<SaslCredentials, String> {
     let mechanism_name = first_value(properties, &["sasl.mechanism", "sasl.mechanisms"]).unwrap_or_default();
     let supported_mechanisms = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
-    let mechanism = supported_mechanisms.into_iter().find(|item| item.name().eq_ignore_ascii_case(mechanism_name)).ok_or(
-        "set sasl.mechanism to PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512; if Kafka accepts none of these, \
+    let mechanism = supported_mechanisms
+        .into_iter()
+        .find(|item| item.name().eq_ignore_ascii_case(mechanism_name))
+        .ok_or(
+            "set sasl.mechanism to PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512; if Kafka accepts none of these, \
          copy with MirrorMaker 2",
-    )?;
-    let jaas = properties::parse_jaas_options(first_value(properties, &["sasl.jaas.config"]).unwrap_or_default());
+        )?;
+    let jaas =
+        properties::parse_jaas_options(first_value(properties, &["sasl.jaas.config"]).unwrap_or_default());
     let sasl_option =
         |key: &str| first_value(&jaas, &[key]).or(first_value(properties, &[&format!("sasl.{key}")]));
     let (Some(user), Some(password)) = (sasl_option("username"), sasl_option("password")) else {
@@ -217,7 +224,8 @@ mod tests {
         let servers: Vec<String> = settings.bootstrap_servers.iter().map(Address::to_string).collect();
         assert_eq!(servers, ["a:9092", "b:9093", "[::1]:7", "[::2]:9092"]);
         for invalid_address in ["", "a:b", ":1", "a:70000", "ada:secret@a:1"] {
-            let reason = KafkaSettings::parse_settings(Some(invalid_address), &Properties::new()).err().unwrap();
+            let reason =
+                KafkaSettings::parse_settings(Some(invalid_address), &Properties::new()).err().unwrap();
             assert!(!reason.contains("secret"), "{reason}");
         }
     }

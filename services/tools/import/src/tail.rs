@@ -67,7 +67,8 @@ struct TailSearch {
 
 impl TailSearch {
     fn record_retained(&mut self, offset: Offset) {
-        self.lowest_retained_offset = Some(self.lowest_retained_offset.map_or(offset, |first| first.min(offset)));
+        self.lowest_retained_offset =
+            Some(self.lowest_retained_offset.map_or(offset, |first| first.min(offset)));
     }
 
     /// Records a batch. Batches can be observed in any order.
@@ -85,10 +86,17 @@ impl TailSearch {
 
     /// Returns how far the partition is copied, or `None` if the copied events were deleted and their count is unknown.
     /// `assume_import_only` means that the user vouches that only imports have published.
-    fn to_copied_tail(&self, end_offset: Offset, recorded_count: CopiedCount, assume_import_only: bool) -> Option<CopiedTail> {
+    fn to_copied_tail(
+        &self,
+        end_offset: Offset,
+        recorded_count: CopiedCount,
+        assume_import_only: bool,
+    ) -> Option<CopiedTail> {
         if let Some((session, copied_events)) = self.last_imported_batch {
-            let first_mixed_offset =
-                self.aligned_end.or(self.lowest_retained_offset).filter(|_| self.aligned_end != Some(Offset(copied_events)));
+            let first_mixed_offset = self
+                .aligned_end
+                .or(self.lowest_retained_offset)
+                .filter(|_| self.aligned_end != Some(Offset(copied_events)));
             return Some(CopiedTail { copied_events, session, first_mixed_offset });
         }
         // All imported events were deleted, but the deleted range may also include events of other publishers.
@@ -143,7 +151,11 @@ pub(crate) async fn read_tail(
             search.record_retained(retained_from);
         }
         // Stop at the first deleted event, because everything before it is deleted too.
-        let Some(lowest_offset) = search.lowest_retained_offset.filter(|lowest_offset| *lowest_offset <= range_start) else { break };
+        let Some(lowest_offset) =
+            search.lowest_retained_offset.filter(|lowest_offset| *lowest_offset <= range_start)
+        else {
+            break;
+        };
         (range_end, range_len) = (lowest_offset, range_len.saturating_mul(16));
     }
     search.to_copied_tail(end_offset, recorded_count, assume_import_only).ok_or_else(|| {
@@ -173,10 +185,19 @@ mod tests {
         let batch = builder.build().unwrap();
         let mut search = TailSearch::default();
         for (index, event_number) in batches.iter().enumerate().rev() {
-            let producer = event_number.map(|event_number| ProducerSession(event_number / 2).producer(event_number).unwrap());
-            search.record_batch(Offset(first + 10 * index as u64), 10, &rewrite_producer(&batch, producer).unwrap());
+            let producer = event_number
+                .map(|event_number| ProducerSession(event_number / 2).producer(event_number).unwrap());
+            search.record_batch(
+                Offset(first + 10 * index as u64),
+                10,
+                &rewrite_producer(&batch, producer).unwrap(),
+            );
         }
-        let tail = search.to_copied_tail(Offset(first + 10 * batches.len() as u64), CopiedCount::default(), false)?;
+        let tail = search.to_copied_tail(
+            Offset(first + 10 * batches.len() as u64),
+            CopiedCount::default(),
+            false,
+        )?;
         Some((tail.copied_events, tail.first_mixed_offset.map(|from| from.0)))
     }
 
@@ -191,7 +212,11 @@ mod tests {
         let copied = |first: Option<u64>, end_offset, is_exact, assume_import_only| {
             let search = TailSearch { lowest_retained_offset: first.map(Offset), ..TailSearch::default() };
             search
-                .to_copied_tail(Offset(end_offset), CopiedCount { copied_events: 10, is_exact }, assume_import_only)
+                .to_copied_tail(
+                    Offset(end_offset),
+                    CopiedCount { copied_events: 10, is_exact },
+                    assume_import_only,
+                )
                 .map(|tail| tail.copied_events)
         };
         assert_eq!(copied(None, 10, true, false), Some(10));

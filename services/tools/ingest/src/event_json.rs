@@ -325,7 +325,8 @@ mod tests {
         let gap = serde_json::to_string(&GapRow::new(&gap, &regions)).unwrap();
         assert!(is_metadata_row(gap.as_bytes()));
         assert_eq!(parse(gap.as_bytes()), Ok(None));
-        for non_row in [r#"{"key":"a","value":1}"#, r#"{"partition":1,"origin":"ap","offset":2}"#, "1", "{}"] {
+        for non_row in [r#"{"key":"a","value":1}"#, r#"{"partition":1,"origin":"ap","offset":2}"#, "1", "{}"]
+        {
             assert!(!is_metadata_row(non_row.as_bytes()), "{non_row}");
         }
     }

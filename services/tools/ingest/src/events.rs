@@ -63,9 +63,10 @@ impl EventReader {
             buffer: vec![0; READ_BUFFER_BYTES],
             splitter: match options.format {
                 InputFormat::Text => ValueSplitter::for_lines(MAX_ENCODING_FACTOR * max_event_bytes),
-                input_format => {
-                    ValueSplitter::new(input_format == InputFormat::Verbatim, MAX_ENCODING_FACTOR * max_event_bytes)
-                }
+                input_format => ValueSplitter::new(
+                    input_format == InputFormat::Verbatim,
+                    MAX_ENCODING_FACTOR * max_event_bytes,
+                ),
             },
             key_field_found: options.allow_missing_fields || options.fields.key_field.is_none(),
             time_field_found: options.allow_missing_fields || options.fields.time_field.is_none(),
@@ -94,7 +95,11 @@ impl EventReader {
                     self.is_buffering.store(!chunk.is_empty(), Ordering::Relaxed);
                     let read_error = self.fill_splitter().err();
                     read_error.map(|error| {
-                        self.invalid_input(self.splitter.line(), format!("failed to read the input: {error}"), false)
+                        self.invalid_input(
+                            self.splitter.line(),
+                            format!("failed to read the input: {error}"),
+                            false,
+                        )
                     })
                 }
                 SplitResult::NeedMore => return (chunk, None),
@@ -105,10 +110,17 @@ impl EventReader {
                         there_are(self.values_read, "event")
                     );
                     let (line_number, events_before) = (self.splitter.line(), 0);
-                    Some(ReadEnd::Invalid(InputError { line_number, reason, events_before, is_skippable: false }))
+                    Some(ReadEnd::Invalid(InputError {
+                        line_number,
+                        reason,
+                        events_before,
+                        is_skippable: false,
+                    }))
                 }
                 SplitResult::End => Some(ReadEnd::Complete),
-                SplitResult::Invalid(syntax_error) if syntax_error.is_line_delimited && self.values_read < self.options.skip_events => {
+                SplitResult::Invalid(syntax_error)
+                    if syntax_error.is_line_delimited && self.values_read < self.options.skip_events =>
+                {
                     self.splitter.skip_line();
                     self.values_read += 1;
                     None
@@ -160,13 +172,19 @@ impl EventReader {
         if self.values_read <= self.options.skip_events {
             return Ok(None);
         }
-        let input_error =
-            |reason| InputError { line_number, reason, events_before: self.values_read - 1, is_skippable: true };
+        let input_error = |reason| InputError {
+            line_number,
+            reason,
+            events_before: self.values_read - 1,
+            is_skippable: true,
+        };
         let ReadOptions { fields, format, headers, trace, .. } = &mut self.options;
         if *format == InputFormat::Auto {
             // Skip detection of `consume --with-metadata` rows if a key or timestamp field was requested, because that
             // field refers to the whole JSON object.
-            let is_metadata_row = fields.key_field.is_none() && fields.time_field.is_none() && event_json::is_metadata_row(&text);
+            let is_metadata_row = fields.key_field.is_none()
+                && fields.time_field.is_none()
+                && event_json::is_metadata_row(&text);
             *format = if is_metadata_row { InputFormat::WithMetadata } else { InputFormat::Verbatim };
         }
         let mut event = match *format {
@@ -211,7 +229,11 @@ impl EventReader {
     ) -> (Vec<InputEvent>, Option<ReadEnd>) {
         self.is_buffering.store(false, Ordering::Relaxed);
         let Some(first_event) = chunk.first().filter(|_| self.lacks_field()) else { return (chunk, end) };
-        let field = if self.key_field_found { &self.options.fields.time_field } else { &self.options.fields.key_field };
+        let field = if self.key_field_found {
+            &self.options.fields.time_field
+        } else {
+            &self.options.fields.key_field
+        };
         let field = field.as_deref().unwrap_or_default();
         let scope = match chunk.len() {
             1 => "the first event has no".to_owned(),
@@ -227,8 +249,12 @@ impl EventReader {
             "{scope} field {field:?}: {detail}; nothing was published (use --allow-missing to publish \
              events without the field)"
         );
-        let input_error =
-            InputError { line_number: first_event.line_number, reason, events_before: first_event.event_number - 1, is_skippable: false };
+        let input_error = InputError {
+            line_number: first_event.line_number,
+            reason,
+            events_before: first_event.event_number - 1,
+            is_skippable: false,
+        };
         (Vec::new(), Some(ReadEnd::Invalid(input_error)))
     }
 }
@@ -332,7 +358,10 @@ mod tests {
         let (lines, input_error) = read(text);
         assert_eq!(lines, texts(&[(1, "1"), (3, "2")]));
         let input_error = input_error.unwrap();
-        assert_eq!((input_error.line_number, input_error.events_before, input_error.is_skippable), (4, 2, true));
+        assert_eq!(
+            (input_error.line_number, input_error.events_before, input_error.is_skippable),
+            (4, 2, true)
+        );
         assert!(input_error.reason.contains("invalid JSON"), "{}", input_error.reason);
         // Resume after fixing the line, and after skipping it.
         let read_after_skip = |text: &str, skip_events| {
@@ -346,7 +375,10 @@ mod tests {
         // An error that only the JSON parser detects can be skipped too.
         let (lines, input_error) = read("1\n{\"a\":01}\n3");
         assert_eq!(
-            (lines.len(), input_error.map(|input_error| (input_error.events_before, input_error.is_skippable))),
+            (
+                lines.len(),
+                input_error.map(|input_error| (input_error.events_before, input_error.is_skippable))
+            ),
             (1, Some((1, true)))
         );
     }
@@ -358,7 +390,11 @@ mod tests {
         {
             let (lines, input_error) = read(text);
             let input_error = input_error.unwrap();
-            assert!(lines.is_empty() && input_error.reason.contains(expected), "{text}: {}", input_error.reason);
+            assert!(
+                lines.is_empty() && input_error.reason.contains(expected),
+                "{text}: {}",
+                input_error.reason
+            );
         }
         let latin1_error = read(b"{\"a\":\"\xe9\"}").1.unwrap();
         assert!(latin1_error.reason.contains("invalid UTF-8 at byte 7"), "{}", latin1_error.reason);

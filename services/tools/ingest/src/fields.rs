@@ -222,11 +222,14 @@ mod tests {
     use super::*;
 
     fn extract_key(line: &[u8], field: Option<&str>) -> Result<Option<Bytes>, ValueError> {
-        FieldNames { key_field: field.map(str::to_owned), time_field: None }.extract(line).map(|values| values.key)
+        FieldNames { key_field: field.map(str::to_owned), time_field: None }
+            .extract(line)
+            .map(|values| values.key)
     }
 
     fn extract_key_text(line: &str) -> Result<Option<String>, ValueError> {
-        extract_key(line.as_bytes(), Some("k")).map(|key| key.map(|key| String::from_utf8(key.to_vec()).unwrap()))
+        extract_key(line.as_bytes(), Some("k"))
+            .map(|key| key.map(|key| String::from_utf8(key.to_vec()).unwrap()))
     }
 
     fn ok_key(text: &str) -> Result<Option<String>, ValueError> {

@@ -148,7 +148,9 @@ fn is_log(text: &[u8]) -> bool {
         && (is_time(&words[0])
             || is_month(&words[0])
             || words.iter().any(|word| LOG_LEVELS.contains(&word.as_str()))
-            || line.split_once(" [").is_some_and(|(_, after_bracket)| after_bracket.contains(':') && after_bracket.contains("] \"")))
+            || line.split_once(" [").is_some_and(|(_, after_bracket)| {
+                after_bracket.contains(':') && after_bracket.contains("] \"")
+            }))
 }
 
 /// Returns whether the first line is a CSV header: names with a common separator and no JSON syntax.

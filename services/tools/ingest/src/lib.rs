@@ -117,7 +117,14 @@ impl Input {
     fn new(name: String, size_bytes: Option<u64>, inner: impl Read + Send + 'static) -> Self {
         let bytes_read = Arc::new(AtomicU64::new(0));
         let reader = Box::new(CountingReader { inner, bytes_read: Arc::clone(&bytes_read) });
-        Self { name, size_bytes, bytes_read, has_metadata: Arc::default(), is_buffering: Arc::default(), reader }
+        Self {
+            name,
+            size_bytes,
+            bytes_read,
+            has_metadata: Arc::default(),
+            is_buffering: Arc::default(),
+            reader,
+        }
     }
 
     /// Reads on a new thread until the end of the input, the first invalid value, or the receiver is dropped.

@@ -133,7 +133,8 @@ impl ValueSplitter {
     pub fn next(&mut self) -> SplitResult {
         // Avoid parsing a long value from its start again for every small piece that arrives.
         let (buffered_len, scanned_len) = (self.buffer.len(), self.incomplete_len);
-        let should_retry = self.is_eof || buffered_len >= 2 * scanned_len || self.buffer[scanned_len..].contains(&b'\n');
+        let should_retry =
+            self.is_eof || buffered_len >= 2 * scanned_len || self.buffer[scanned_len..].contains(&b'\n');
         if !should_retry && buffered_len <= self.max_value_bytes {
             return SplitResult::NeedMore;
         }
@@ -187,8 +188,10 @@ impl ValueSplitter {
         loop {
             let whitespace_len = self.buffer.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
             // Discard only whole blank lines, because a value on its own line keeps its leading whitespace.
-            let blank_lines_len =
-                self.buffer[..whitespace_len].iter().rposition(|byte| *byte == b'\n').map_or(0, |last_newline| last_newline + 1);
+            let blank_lines_len = self.buffer[..whitespace_len]
+                .iter()
+                .rposition(|byte| *byte == b'\n')
+                .map_or(0, |last_newline| last_newline + 1);
             self.discard(blank_lines_len);
             let start = whitespace_len - blank_lines_len;
             // Skip byte order marks between values, which remain when files are concatenated.
@@ -240,7 +243,8 @@ impl ValueSplitter {
                 let is_line = self.column == 0 && !self.buffer[..end].contains(&b'\n');
                 self.is_line_delimited = Some(is_line && self.is_line_delimited != Some(false));
                 // A value on its own line is returned unchanged, except for the line ending.
-                let line_ending_len = trailing[..whitespace_len].iter().rev().take_while(|byte| **byte == b'\r').count();
+                let line_ending_len =
+                    trailing[..whitespace_len].iter().rev().take_while(|byte| **byte == b'\r').count();
                 let text = if is_line { 0..end + whitespace_len - line_ending_len } else { start..end };
                 self.emit(text, end + whitespace_len)
             }
@@ -268,8 +272,10 @@ impl ValueSplitter {
 
     fn need_more(&mut self) -> SplitResult {
         if self.buffer.len() > self.max_value_bytes {
-            let reason =
-                format!("value is larger than {} bytes, which exceeds the event size limit", self.max_value_bytes);
+            let reason = format!(
+                "value is larger than {} bytes, which exceeds the event size limit",
+                self.max_value_bytes
+            );
             return SplitResult::Invalid(SyntaxError { line: self.line, reason, is_line_delimited: false });
         }
         self.incomplete_len = self.buffer.len();
@@ -282,7 +288,8 @@ impl ValueSplitter {
         // Wait for the rest of the line before reporting the error, because that gives a better message and a
         // truncated number may still become valid.
         let newline_count = self.buffer.iter().filter(|byte| **byte == b'\n').count();
-        let is_in_last_line = error.as_ref().filter(|_| message.is_none()).map_or(1, Error::line) > newline_count;
+        let is_in_last_line =
+            error.as_ref().filter(|_| message.is_none()).map_or(1, Error::line) > newline_count;
         if is_in_last_line && !self.is_eof && self.buffer.len() <= self.max_value_bytes {
             return self.need_more();
         }

@@ -57,7 +57,8 @@ fn text_mode_returns_any_line() {
         assert_eq!(lines, expected.map(|(line, text)| (line, text.to_owned())));
         assert_eq!(final_error, None);
     }
-    let (lines, final_error) = read_from(ValueSplitter::for_lines(MAX_VALUE_BYTES), &["a\n", &"x".repeat(2 * MAX_VALUE_BYTES)]);
+    let (lines, final_error) =
+        read_from(ValueSplitter::for_lines(MAX_VALUE_BYTES), &["a\n", &"x".repeat(2 * MAX_VALUE_BYTES)]);
     assert_eq!((lines.len(), final_error.map(|error| error.line)), (1, Some(2)));
 }
 
@@ -107,7 +108,9 @@ fn returns_value_as_soon_as_complete() {
 #[test]
 fn reports_error_position_and_skippability() {
     let error_of = |text: &str| match read(text) {
-        (values, Some(SyntaxError { line, reason, is_line_delimited })) => (values.len(), line, reason, is_line_delimited),
+        (values, Some(SyntaxError { line, reason, is_line_delimited })) => {
+            (values.len(), line, reason, is_line_delimited)
+        }
         unexpected => panic!("{text}: {unexpected:?}"),
     };
     for (text, values_before_error, line, reason, is_line_delimited) in [
@@ -136,7 +139,11 @@ fn reports_error_position_and_skippability() {
         ("[{},{}", 2, 1, UNCLOSED_ARRAY, false),
         ("[1,2,]\n[3,4]\n", 0, 1, "invalid JSON: expected value (column 6)", true),
     ] {
-        assert_eq!(error_of(text), (values_before_error, line, reason.to_owned(), is_line_delimited), "{text}");
+        assert_eq!(
+            error_of(text),
+            (values_before_error, line, reason.to_owned(), is_line_delimited),
+            "{text}"
+        );
     }
     let mut values = ValueSplitter::new(false, MAX_VALUE_BYTES);
     values.feed(b"1\n{\"a\":1,\n{\"a\":2}\n");

@@ -86,7 +86,9 @@ async fn read_history(
             Failure { exit: Exit::Unreachable, message: message.to_owned() }
         })?;
         match item? {
-            Item::Event(event) => history.extend(call_tracker.apply(event.value.as_deref().unwrap_or_default())),
+            Item::Event(event) => {
+                history.extend(call_tracker.apply(event.value.as_deref().unwrap_or_default()))
+            }
             Item::Mark(mark) if mark.caught_up => break,
             Item::Mark(_) | Item::Gap(_) => {}
         }
@@ -196,7 +198,8 @@ mod tests {
         for duplicate in [event("a", "requested", 1000, ""), completed] {
             assert_eq!(call_tracker.apply(&duplicate), None, "a duplicate is ignored");
         }
-        let unfinished_ids: Vec<String> = call_tracker.unfinished_calls().map(|record| record.event.id).collect();
+        let unfinished_ids: Vec<String> =
+            call_tracker.unfinished_calls().map(|record| record.event.id).collect();
         assert_eq!(unfinished_ids, ["b"]);
         assert!(call_tracker.apply(&event("c", "refused", 3000, "")).is_some());
         assert!(

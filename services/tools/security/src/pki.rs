@@ -277,7 +277,10 @@ impl PartialNodeConfig {
         }
         let requests = nodes.into_iter().filter(|(id, _)| ids.is_empty() || ids.contains(id));
         let requests = requests.map(|(id, client)| {
-            Ok(NodeCertificateRequest { node: NodeName { cluster, node: NodeId(id) }, hosts: vec![url_host(client)?] })
+            Ok(NodeCertificateRequest {
+                node: NodeName { cluster, node: NodeId(id) },
+                hosts: vec![url_host(client)?],
+            })
         });
         requests.collect()
     }
@@ -293,8 +296,10 @@ fn issue_nodes(args: &Node) -> Outcome {
         None => {
             // clap guarantees that `--cluster-uuid` is present.
             let cluster = args.cluster_uuid.unwrap_or_default();
-            let node =
-                |id: &u32| NodeCertificateRequest { node: NodeName { cluster, node: NodeId(*id) }, hosts: Vec::new() };
+            let node = |id: &u32| NodeCertificateRequest {
+                node: NodeName { cluster, node: NodeId(*id) },
+                hosts: Vec::new(),
+            };
             args.nodes.iter().map(node).collect()
         }
     };
@@ -331,14 +336,19 @@ fn issue_nodes(args: &Node) -> Outcome {
 fn tls_section() -> Result<String, Failure> {
     let to_toml =
         |section: &TlsSection| toml::to_string(section).map_err(|error| Failure::input(error.to_string()));
-    let configured_toml = to_toml(&certificates::tls_section(Path::new(NODE_TLS_DIR), Path::new(NODE_TLS_DIR)))?;
+    let configured_toml =
+        to_toml(&certificates::tls_section(Path::new(NODE_TLS_DIR), Path::new(NODE_TLS_DIR)))?;
     let defaults = to_toml(&TlsSection::default())?;
     let lines = configured_toml.lines().filter(|line| !defaults.lines().any(|defaults| defaults == *line));
     Ok(lines.map(|line| format!("{line}\n")).collect())
 }
 
 /// Issues one certificate, and prints and returns the paths of the certificate and its key.
-fn issue_certificate(signing: &SigningArgs, subject: &Subject, name: &str) -> Result<(PathBuf, PathBuf), Failure> {
+fn issue_certificate(
+    signing: &SigningArgs,
+    subject: &Subject,
+    name: &str,
+) -> Result<(PathBuf, PathBuf), Failure> {
     let authority = signing.ca.open()?;
     let issued = authority.issue(subject, signing.valid_for, name)?;
     let files = issued.files.clone();
@@ -353,7 +363,8 @@ fn issue_principal(args: &PrincipalArgs, kind: &str, subject: fn(String) -> Subj
     let name = args.name.strip_prefix(&format!("{kind}:")).unwrap_or(&args.name);
     let principal =
         PrincipalName::new(format!("{kind}:{name}")).map_err(|error| Failure::input(error.to_string()))?;
-    let (certificate, key) = issue_certificate(&args.signing, &subject(name.to_owned()), &format!("{kind}-{name}"))?;
+    let (certificate, key) =
+        issue_certificate(&args.signing, &subject(name.to_owned()), &format!("{kind}-{name}"))?;
     eprintln!(
         "to authenticate as {}, use --tls-cert {} --tls-key {}",
         principal.as_str(),
@@ -458,7 +469,8 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path().join("pki");
         let run_pki = |run_pki: &str| {
-            let words = run_pki.split(' ').map(|word| if word == "DIR" { dir.to_str().unwrap() } else { word });
+            let words =
+                run_pki.split(' ').map(|word| if word == "DIR" { dir.to_str().unwrap() } else { word });
             #[derive(clap::Parser)]
             struct TestCli {
                 #[command(subcommand)]
@@ -480,8 +492,10 @@ mod tests {
         assert_eq!(names("user-ada@example.com.crt").principal().as_deref(), Some("user:ada@example.com"));
         assert_eq!(names("server-lb.example.com.crt").to_string(), "lb.example.com, 10.0.0.9");
 
-        run_pki("issue node 3 --cluster-uuid 0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e21 --host c.example --dir DIR")
-            .unwrap();
+        run_pki(
+            "issue node 3 --cluster-uuid 0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e21 --host c.example --dir DIR",
+        )
+        .unwrap();
         assert_eq!(names("node-3/peer.crt").node().unwrap().node, NodeId(3));
         assert_eq!(names("node-3/client.crt").dns_names, ["c.example", "localhost"]);
         assert!(dir.join("node-3/ca.crt").exists() && dir.join("node-3/ca.crl").exists());

@@ -31,7 +31,9 @@ pub fn pluralise(number: u64, noun: &str) -> String {
 pub fn one_of(words: impl IntoIterator<Item = &'static str>) -> String {
     let words: Vec<&str> = words.into_iter().collect();
     match &words[..] {
-        [leading_words @ .., last_word] if !leading_words.is_empty() => format!("{} or {last_word}", leading_words.join(", ")),
+        [leading_words @ .., last_word] if !leading_words.is_empty() => {
+            format!("{} or {last_word}", leading_words.join(", "))
+        }
         _ => words.concat(),
     }
 }

@@ -77,7 +77,9 @@ fn is_yes(answer: &str) -> bool {
 /// Returns whether the first line is `n` or `no`.
 fn is_no(input: &[u8]) -> bool {
     let line = input.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    ["n", "no"].iter().any(|negative_answer| line.trim_ascii().eq_ignore_ascii_case(negative_answer.as_bytes()))
+    ["n", "no"]
+        .iter()
+        .any(|negative_answer| line.trim_ascii().eq_ignore_ascii_case(negative_answer.as_bytes()))
 }
 
 #[cfg(test)]

@@ -84,7 +84,9 @@ pub async fn for_stream<T>(
 pub async fn stream_failure(admin: &Admin, name: &str, error: impl HasReason) -> Failure {
     let is_missing = error.reason() == Some(Reason::StreamNotFound);
     let mut failure: Failure = error.into();
-    if is_missing && let Ok(Ok(streams)) = tokio::time::timeout(SUGGESTION_LOOKUP_TIMEOUT, admin.list_streams()).await {
+    if is_missing
+        && let Ok(Ok(streams)) = tokio::time::timeout(SUGGESTION_LOOKUP_TIMEOUT, admin.list_streams()).await
+    {
         let names: Vec<String> = streams.into_iter().filter_map(|stream| Some(stream.name?.stream)).collect();
         add_suggestions(&mut failure, name, &names);
     }
@@ -104,7 +106,9 @@ pub async fn for_group<T>(
         Err(error) => return Err(stream_failure(admin, stream, error).await),
     };
     let mut failure = Failure::from(error);
-    if let Ok(Ok(groups)) = tokio::time::timeout(SUGGESTION_LOOKUP_TIMEOUT, admin.list_groups(Some(stream))).await {
+    if let Ok(Ok(groups)) =
+        tokio::time::timeout(SUGGESTION_LOOKUP_TIMEOUT, admin.list_groups(Some(stream))).await
+    {
         let names: Vec<String> = groups.into_iter().map(|group| group.group).collect();
         add_suggestions(&mut failure, name, &names);
     }

@@ -44,7 +44,8 @@ pub fn parse_absolute(text: &str) -> Result<Timestamp, String> {
 
 /// Formats Unix milliseconds as a UTC time with second precision.
 pub fn format_utc(unix_ms: u64) -> String {
-    let time = i64::try_from(unix_ms).ok().and_then(|unix_ms| jiff::Timestamp::from_millisecond(unix_ms).ok());
+    let time =
+        i64::try_from(unix_ms).ok().and_then(|unix_ms| jiff::Timestamp::from_millisecond(unix_ms).ok());
     time.map_or_else(|| unix_ms.to_string(), |time| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
@@ -83,7 +84,9 @@ fn parse_unix(text: &str) -> Option<Timestamp> {
     const UNIX_MICROS_LIMIT: u64 = UNIX_MILLIS_LIMIT * 1000;
     let (integer_part, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let integer_part: u64 = integer_part.parse().ok()?;
-    if !fraction.bytes().all(|byte| byte.is_ascii_digit()) || (text.contains('.') && integer_part >= UNIX_SECONDS_LIMIT) {
+    if !fraction.bytes().all(|byte| byte.is_ascii_digit())
+        || (text.contains('.') && integer_part >= UNIX_SECONDS_LIMIT)
+    {
         return None;
     }
     let ms = match integer_part {
@@ -152,7 +155,9 @@ mod tests {
 
     #[test]
     fn rejects_invalid_times_with_examples() {
-        for invalid_text in ["", "yesterday", "noon", "2024-02-30", "2024-13-01", "04.03.2024", "12:00", "-5", "-"] {
+        for invalid_text in
+            ["", "yesterday", "noon", "2024-02-30", "2024-13-01", "04.03.2024", "12:00", "-5", "-"]
+        {
             let message = parse_time(invalid_text).unwrap_err();
             assert!(
                 message.contains("invalid time") && message.contains("2024-03-04T12:00:00Z"),

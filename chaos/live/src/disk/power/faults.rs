@@ -177,7 +177,10 @@ mod tests {
             SyncOutcome::Abandon
         );
         assert_eq!(
-            outcome_at_power_loss(|faults| faults.block_syncs("volume"), |faults| faults.blocked_count() == 1),
+            outcome_at_power_loss(
+                |faults| faults.block_syncs("volume"),
+                |faults| faults.blocked_count() == 1
+            ),
             SyncOutcome::Abandon
         );
         let faults = SyncFaults::default();

@@ -135,7 +135,9 @@ impl Filesystem for FuseAdapter {
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
         match self.0.create_dir(parent.0, Path::new(name), mode & !umask) {
-            Ok(metadata) => reply.entry(&KERNEL_CACHE_TTL, &attributes(&metadata, 4096, metadata.ino()), Generation(0)),
+            Ok(metadata) => {
+                reply.entry(&KERNEL_CACHE_TTL, &attributes(&metadata, 4096, metadata.ino()), Generation(0))
+            }
             Err(error) => reply.error(errno(&error)),
         }
     }
@@ -275,7 +277,8 @@ impl Filesystem for FuseAdapter {
             })
             .collect();
         entries.sort_by(|a, b| a.2.cmp(&b.2));
-        for (index, (inode, kind, name)) in dot_entries.into_iter().chain(entries).enumerate().skip(offset as usize)
+        for (index, (inode, kind, name)) in
+            dot_entries.into_iter().chain(entries).enumerate().skip(offset as usize)
         {
             if reply.add(inode, index as u64 + 1, kind, name) {
                 break;

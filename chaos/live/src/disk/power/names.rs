@@ -165,12 +165,14 @@ impl NameTable {
     fn update_paths(&mut self, from: &Path, to: &Path) {
         for path in self.paths.values_mut() {
             if let Ok(relative_path) = path.strip_prefix(from) {
-                *path = if relative_path.as_os_str().is_empty() { to.to_owned() } else { to.join(relative_path) };
+                *path =
+                    if relative_path.as_os_str().is_empty() { to.to_owned() } else { to.join(relative_path) };
             }
         }
         for (directory, _) in &mut self.undo_log {
             if let Ok(relative_path) = directory.strip_prefix(from) {
-                *directory = if relative_path.as_os_str().is_empty() { to.to_owned() } else { to.join(relative_path) };
+                *directory =
+                    if relative_path.as_os_str().is_empty() { to.to_owned() } else { to.join(relative_path) };
             }
         }
     }

@@ -54,7 +54,13 @@ pub struct PageCache {
 impl PageCache {
     /// Creates an empty cache for a file of `len` bytes.
     pub fn new(len: u64) -> Self {
-        Self { len, synced_len: len, min_truncated_len: u64::MAX, dirty_blocks: BTreeMap::new(), failed_sync_blocks: BTreeMap::new() }
+        Self {
+            len,
+            synced_len: len,
+            min_truncated_len: u64::MAX,
+            dirty_blocks: BTreeMap::new(),
+            failed_sync_blocks: BTreeMap::new(),
+        }
     }
 
     /// Returns the file length as seen by readers.
@@ -89,8 +95,9 @@ impl PageCache {
             for (block_number, block) in blocks.range(offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES)) {
                 let block_start = block_number * BLOCK_BYTES;
                 let (copy_start, copy_end) = (block_start.max(offset), (block_start + BLOCK_BYTES).min(end));
-                bytes[(copy_start - offset) as usize..(copy_end - offset) as usize]
-                    .copy_from_slice(&block[(copy_start - block_start) as usize..(copy_end - block_start) as usize]);
+                bytes[(copy_start - offset) as usize..(copy_end - offset) as usize].copy_from_slice(
+                    &block[(copy_start - block_start) as usize..(copy_end - block_start) as usize],
+                );
             }
         }
         Ok(bytes)
@@ -103,7 +110,8 @@ impl PageCache {
             let block_start = block_number * BLOCK_BYTES;
             let (copy_start, copy_end) = (block_start.max(offset), (block_start + BLOCK_BYTES).min(end));
             let chunk = &bytes[(copy_start - offset) as usize..(copy_end - offset) as usize];
-            let block = if self.dirty_blocks.contains_key(&block_number) || chunk.len() as u64 == BLOCK_BYTES {
+            let block = if self.dirty_blocks.contains_key(&block_number) || chunk.len() as u64 == BLOCK_BYTES
+            {
                 self.dirty_blocks.entry(block_number).or_insert_with(|| Box::new([0; BLOCK_BYTES as usize]))
             } else {
                 let mut block = Box::new([0; BLOCK_BYTES as usize]);
@@ -111,7 +119,8 @@ impl PageCache {
                 block[..existing_bytes.len()].copy_from_slice(&existing_bytes);
                 self.dirty_blocks.entry(block_number).or_insert(block)
             };
-            block[(copy_start - block_start) as usize..(copy_end - block_start) as usize].copy_from_slice(chunk);
+            block[(copy_start - block_start) as usize..(copy_end - block_start) as usize]
+                .copy_from_slice(chunk);
             self.failed_sync_blocks.remove(&block_number);
         }
         self.len = self.len.max(end);

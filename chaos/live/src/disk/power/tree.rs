@@ -141,13 +141,15 @@ impl FileTree {
         let file = {
             let mut names = self.names.lock();
             let backing_path = names.backing_path(&path);
-            let file = OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(backing_path)?;
+            let file =
+                OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(backing_path)?;
             names.record_create(&path);
             names.register(&path)?;
             file
         };
         let metadata = file.metadata()?;
-        let cached_file = CachedFile { inode: metadata.ino(), file, page_cache: Mutex::new(PageCache::new(0)) };
+        let cached_file =
+            CachedFile { inode: metadata.ino(), file, page_cache: Mutex::new(PageCache::new(0)) };
         let cached_file = Arc::new(cached_file);
         // The inode number may be reused from a deleted file, so replace any old entry.
         self.files_by_inode.lock().insert(metadata.ino(), Arc::clone(&cached_file));
@@ -293,7 +295,11 @@ impl FileTree {
         let matches_pattern = |cached_file: &&Arc<CachedFile>| {
             names.path(cached_file.inode).is_some_and(|path| path.to_string_lossy().contains(pattern))
         };
-        cached_file.iter().filter(matches_pattern).map(|cached_file| cached_file.page_cache.lock().dirty_bytes()).sum()
+        cached_file
+            .iter()
+            .filter(matches_pattern)
+            .map(|cached_file| cached_file.page_cache.lock().dirty_bytes())
+            .sum()
     }
 
     /// Returns the number of file syncs so far.

@@ -187,7 +187,8 @@ impl AccessApi {
     fn list_tenants(&self, request: &v1::ListTenantsRequest) -> Result<v1::ListTenantsResponse, ApiError> {
         let previous_page_end: Option<TenantName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.tenants_after(previous_page_end.as_ref()).filter(|row| self.0.can_see_tenant(&row.name));
+        let rows =
+            state.tenants_after(previous_page_end.as_ref()).filter(|row| self.0.can_see_tenant(&row.name));
         let rows = rows.map(|row| v1::Tenant { name: row.name.to_string() });
         let (tenants, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());
         Ok(v1::ListTenantsResponse { tenants, next_page_token })
@@ -252,10 +253,12 @@ impl AccessApi {
     ) -> Result<v1::ListHomeTenantsResponse, ApiError> {
         let previous_page_end: Option<PrincipalName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.access().home_tenants_after(previous_page_end.as_ref()).map(|(principal, home)| v1::HomeTenant {
-            principal: principal.to_string(),
-            tenant: home.tenant.to_string(),
-            automatic: home.automatic,
+        let rows = state.access().home_tenants_after(previous_page_end.as_ref()).map(|(principal, home)| {
+            v1::HomeTenant {
+                principal: principal.to_string(),
+                tenant: home.tenant.to_string(),
+                automatic: home.automatic,
+            }
         });
         let (home_tenants, next_page_token) = paginate(rows, request.page_size, |row| row.principal.clone());
         Ok(v1::ListHomeTenantsResponse { home_tenants, next_page_token })

@@ -34,7 +34,15 @@ pub(super) async fn build_stored_key(
         None
     };
     let (id, hash, created_at) = (key.id(), key.hash(), gateway.clock().now());
-    Ok(StoredKey { id, principal, hash, scram: scram_verifiers.map(Box::new), created_at, expires_at, last_used: None })
+    Ok(StoredKey {
+        id,
+        principal,
+        hash,
+        scram: scram_verifiers.map(Box::new),
+        created_at,
+        expires_at,
+        last_used: None,
+    })
 }
 
 /// Enables SCRAM for keys created from now on. Returns `false` if a node does not support SCRAM or the catalog has no

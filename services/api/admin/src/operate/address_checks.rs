@@ -153,9 +153,11 @@ impl Admin {
 
     fn record_local_result(&self, unreached: Vec<UnreachedAddress>) {
         let node = self.local_node().node;
-        let (newly_unreachable, newly_reachable) = self.unreachable_addresses().record(node, unreached, Instant::now());
+        let (newly_unreachable, newly_reachable) =
+            self.unreachable_addresses().record(node, unreached, Instant::now());
         for entry in &newly_unreachable {
-            let (audience_name, UnreachedAddress { address, why, .. }) = (listener_audience(entry.listener()), entry);
+            let (audience_name, UnreachedAddress { address, why, .. }) =
+                (listener_audience(entry.listener()), entry);
             tracing::warn!(
                 address,
                 why,
@@ -260,7 +262,8 @@ mod tests {
 
     #[test]
     fn address_is_reachable_if_any_node_reaches_it() {
-        let (peer, client) = (unreached_address(Listener::Peer, "p"), unreached_address(Listener::Client, "c"));
+        let (peer, client) =
+            (unreached_address(Listener::Peer, "p"), unreached_address(Listener::Client, "c"));
         assert_eq!(unreachable_from_all(&[]), []);
         let (both_addresses, client_only) = (vec![peer, client.clone()], vec![client.clone()]);
         assert_eq!(unreachable_from_all(std::slice::from_ref(&both_addresses)), both_addresses);

@@ -53,7 +53,8 @@ impl Admin {
         let origin = self.host().local_origin();
         let state = self.catalog().state();
         let shards = state.region(origin.region).map_or(0, |region| region.shard_count);
-        self.at_risk_for_shards((0..shards).map(|shard_number| ShardId { origin, no: ShardNo(shard_number) })).await
+        self.at_risk_for_shards((0..shards).map(|shard_number| ShardId { origin, no: ShardNo(shard_number) }))
+            .await
     }
 
     /// Returns the data at risk: what other regions have not yet replicated from `shards`.
@@ -119,8 +120,14 @@ mod tests {
         let combined_backlog = v1::Backlog { oldest_ms: 5, ..backlog(6) };
         assert_eq!(
             links,
-            [link("ap", 2, Some(true)), v1::Link { backlog: Some(combined_backlog), ..link("eu", 0, Some(false)) }]
+            [
+                link("ap", 2, Some(true)),
+                v1::Link { backlog: Some(combined_backlog), ..link("eu", 0, Some(false)) }
+            ]
         );
-        assert_eq!(total_at_risk, v1::AtRisk { oldest_ms: 7, unknown_shards: 2, ..risk_from_backlog(backlog(8)) });
+        assert_eq!(
+            total_at_risk,
+            v1::AtRisk { oldest_ms: 7, unknown_shards: 2, ..risk_from_backlog(backlog(8)) }
+        );
     }
 }

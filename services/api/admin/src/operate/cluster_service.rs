@@ -23,7 +23,8 @@ pub(crate) struct ClusterApi(pub Admin);
 impl ClusterApi {
     async fn topology(&self) -> v1::GetTopologyResponse {
         let deciders = self.0.placement_voters().await;
-        let supported_feature_level = self.0.catalog().state().nodes().map(|node| node.max_feature_level).min();
+        let supported_feature_level =
+            self.0.catalog().state().nodes().map(|node| node.max_feature_level).min();
         v1::GetTopologyResponse {
             cluster_uuid: self.0.local_node().cluster.to_string(),
             regions: self.0.region_rows(),
@@ -45,9 +46,13 @@ impl ClusterApi {
         Ok(v1::GetLagResponse { inbound: inbound_links(self.0.reads()), outbound, at_risk: Some(at_risk) })
     }
 
-    async fn list_stream_lanes(&self, request: v1::ListLanesRequest) -> Result<v1::ListLanesResponse, ApiError> {
+    async fn list_stream_lanes(
+        &self,
+        request: v1::ListLanesRequest,
+    ) -> Result<v1::ListLanesResponse, ApiError> {
         let (_, stream_row) = self.0.gateway().stream(request.stream.as_ref()).await?;
-        let lanes = self.0.reads().extents(stream_row.id, self.0.reads().shards_of_stream(&stream_row), None).await?;
+        let lanes =
+            self.0.reads().extents(stream_row.id, self.0.reads().shards_of_stream(&stream_row), None).await?;
         let state = self.0.catalog().state();
         let lanes = lanes
             .into_iter()
@@ -62,10 +67,17 @@ impl ClusterApi {
                 bytes: extent.bytes,
             })
             .collect();
-        Ok(v1::ListLanesResponse { stream_id: stream_row.id.0, partitions: stream_row.settings.partitions, lanes })
+        Ok(v1::ListLanesResponse {
+            stream_id: stream_row.id.0,
+            partitions: stream_row.settings.partitions,
+            lanes,
+        })
     }
 
-    async fn compute_lane_digest(&self, request: v1::DigestLaneRequest) -> Result<v1::DigestLaneResponse, ApiError> {
+    async fn compute_lane_digest(
+        &self,
+        request: v1::DigestLaneRequest,
+    ) -> Result<v1::DigestLaneResponse, ApiError> {
         let (_, stream_row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let lane = request
             .lane
@@ -83,7 +95,10 @@ impl ClusterApi {
         digest.ok_or_else(|| ApiError::new(Reason::Internal, "no node returned a digest"))
     }
 
-    async fn stream_lane_digests(&self, request: v1::DigestLanesRequest) -> Result<DigestResponses, ApiError> {
+    async fn stream_lane_digests(
+        &self,
+        request: v1::DigestLanesRequest,
+    ) -> Result<DigestResponses, ApiError> {
         let (_, stream_row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let ranges = parse_ranges(&request.ranges)?;
         ranges.iter().try_for_each(|range| check_lane_in_stream(&stream_row, range.lane))?;

@@ -106,7 +106,8 @@ fn set_raft_gauges(metrics: &Metrics, group: &'static str, status: &Status, lead
     // A stopped Raft group reports no term. Skip it, because the election counter must not decrease.
     if status.role != Role::Stopped {
         metrics.raft_elections.get_or_create(&label).set(status.term);
-        let unapplied_entries = status.last_log_index.unwrap_or(0).saturating_sub(status.applied_index.unwrap_or(0));
+        let unapplied_entries =
+            status.last_log_index.unwrap_or(0).saturating_sub(status.applied_index.unwrap_or(0));
         metrics.raft_unapplied_entries.get_or_create(&label).set(saturating_i64(unapplied_entries));
     }
 }
@@ -142,8 +143,13 @@ mod tests {
         let metrics = Metrics::default();
         let exported_backlog = |is_lag_known, oldest_missing_age| {
             let origin_region = Some(RegionName::new("eu").unwrap());
-            let link =
-                LinkStatus { origin_region, is_lag_known, oldest_missing_age, lag_events: 7, ..LinkStatus::default() };
+            let link = LinkStatus {
+                origin_region,
+                is_lag_known,
+                oldest_missing_age,
+                lag_events: 7,
+                ..LinkStatus::default()
+            };
             set_link_gauges(&metrics, &[link]);
             let text = metrics.encode();
             ["known", "events", "seconds", "ms"].map(|name| {

@@ -60,7 +60,8 @@ pub(super) async fn update_group_gauges(admin: &Admin) {
     let lookups = futures::stream::iter(snapshots).map(|snapshots| async move {
         let GroupSnapshot { label, stream, cursor, queue } = snapshots;
         let lag = timeout_at(deadline, admin.groups().group_lag(&stream, &cursor)).await;
-        let lag = lag.ok().and_then(Result::ok).map(|(_, lag)| unprocessed_count_and_age(&lag, queue.as_ref()));
+        let lag =
+            lag.ok().and_then(Result::ok).map(|(_, lag)| unprocessed_count_and_age(&lag, queue.as_ref()));
         GroupMetrics { label, lag, queue: queue.map(|(_, counts)| counts) }
     });
     let groups: Vec<GroupMetrics> = lookups.buffer_unordered(MAX_CONCURRENT_LOOKUPS).collect().await;
@@ -111,12 +112,18 @@ fn snapshot_group(admin: &Admin, id: &GroupId, cell: &GroupCell) -> Option<Group
     };
     let settled_events = queue_state.queue.settled_after_cursor().into_values().sum();
     let counts = queue_state.queue.counts(|stream| catalog.is_deleted(stream));
-    Some(GroupSnapshot { label, stream, cursor: queue_state.queue.cursor(), queue: Some((settled_events, counts)) })
+    Some(GroupSnapshot {
+        label,
+        stream,
+        cursor: queue_state.queue.cursor(),
+        queue: Some((settled_events, counts)),
+    })
 }
 
 /// Returns the number of unprocessed events and the age of the oldest in milliseconds.
 fn unprocessed_count_and_age(lag: &GroupLag, queue: Option<&(u64, QueueCounts)>) -> (u64, u64) {
-    let (settled_events, redriven) = queue.map_or((0, 0), |(settled_events, counts)| (*settled_events, counts.redriven));
+    let (settled_events, redriven) =
+        queue.map_or((0, 0), |(settled_events, counts)| (*settled_events, counts.redriven));
     let events = lag.events.saturating_sub(settled_events);
     // Redriven events were dead-lettered earlier, so the cursor has already passed them.
     (events + redriven, if events > 0 { lag.oldest_ms } else { 0 })
@@ -147,7 +154,9 @@ mod tests {
 
     #[test]
     fn queue_lag_excludes_settled_and_includes_redriven() {
-        let queue = |settled_events, redriven| Some((settled_events, QueueCounts { redriven, ..QueueCounts::default() }));
+        let queue = |settled_events, redriven| {
+            Some((settled_events, QueueCounts { redriven, ..QueueCounts::default() }))
+        };
         assert_eq!(unprocessed_count_and_age(&group_lag(7), None), (7, 2_500));
         assert_eq!(unprocessed_count_and_age(&group_lag(7), queue(5, 0).as_ref()), (2, 2_500));
         assert_eq!(unprocessed_count_and_age(&group_lag(7), queue(7, 3).as_ref()), (3, 0));

@@ -11,7 +11,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use meridian_metadata::catalog::NodeRow;
 use meridian_types::NodeId;
 use meridian_wire::v1::cluster_service_server::ClusterServiceServer;
-use meridian_wire::{ApiError, CLUSTER_METADATA_KEY, ConnectedNode, NODE_METADATA_KEY, PRINCIPAL_METADATA_KEY, Reason};
+use meridian_wire::{
+    ApiError, CLUSTER_METADATA_KEY, ConnectedNode, NODE_METADATA_KEY, PRINCIPAL_METADATA_KEY, Reason,
+};
 use tonic::body::Body;
 use tonic::server::NamedService;
 use tonic::{Code, Status};
@@ -132,7 +134,8 @@ fn forward_target(
     });
     let target_node = target_node.transpose()?;
     if caller == Caller::Peer {
-        let is_same_cluster = headers.get(CLUSTER_HEADER).is_some_and(|value| *value == local_node.cluster.to_string());
+        let is_same_cluster =
+            headers.get(CLUSTER_HEADER).is_some_and(|value| *value == local_node.cluster.to_string());
         return match target_node {
             Some(node) if node == local_node.node && is_same_cluster => Ok(None),
             _ => Err(ApiError::new(
@@ -183,8 +186,8 @@ async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
     forwarded_request.headers_mut().remove(AUTHORIZATION);
     forwarded_request.headers_mut().remove(PRINCIPAL_HEADER);
     if let Some(principal) = admin.gateway().principal() {
-        let principal =
-            HeaderValue::try_from(principal.as_str()).map_err(|error| unreachable_error(error.to_string()))?;
+        let principal = HeaderValue::try_from(principal.as_str())
+            .map_err(|error| unreachable_error(error.to_string()))?;
         forwarded_request.headers_mut().insert(PRINCIPAL_HEADER, principal);
     }
     let mut channel = admin.channels().channel(node.id).map_err(|error| unreachable_error(error.reason))?;

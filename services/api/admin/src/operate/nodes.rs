@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{self, Command, NodeRow, PastIncarnation, RestoreRegion};
-use meridian_metadata::placement::{ChangeReplicaSet, JoinRequest, NodeState};
+use meridian_metadata::placement::{JoinRequest, NodeState, PlacementChange};
 use meridian_region::{Presence, find_live_suspect, survey_surviving_data};
 use meridian_types::limits::NODE_IDS;
 use meridian_types::{DiskUuid, Incarnation, NodeId, Origin, RegionName, Seq};
@@ -79,13 +79,17 @@ impl Admin {
         }
         let invalid_argument = |message: String| ApiError::new(Reason::InvalidArgument, message);
         if !(1..=NODE_IDS).contains(&request.node) {
-            return Err(invalid_argument(format!("invalid node id {}: expected 1 to {NODE_IDS}", request.node)));
+            return Err(invalid_argument(format!(
+                "invalid node id {}: expected 1 to {NODE_IDS}",
+                request.node
+            )));
         }
         let disk = DiskUuid(parse_uuid("disk_uuid", &request.disk_uuid)?);
         let mut addresses =
             [&request.peer, &request.client].map(|address| address.trim_end_matches('/').to_owned());
         for (listener, address) in ["peer", "client"].into_iter().zip(&addresses) {
-            endpoint_host(address).map_err(|problem| invalid_argument(format!("the {listener} address {problem}")))?;
+            endpoint_host(address)
+                .map_err(|problem| invalid_argument(format!("the {listener} address {problem}")))?;
         }
         let state = self.catalog().state();
         let region = RegionName::new(request.region.as_str()).ok();
@@ -102,8 +106,11 @@ impl Admin {
         };
         let region = region.id;
         let replaces = (request.replaces > 0).then_some(NodeId(request.replaces));
-        let is_replacement_recorded = |replaced_node| state.node(NodeId(request.node)).is_some_and(|row| row.replaces == Some(replaced_node));
-        if let Some(replaced_node) = replaces.filter(|replaced_node| !is_replacement_recorded(*replaced_node)) {
+        let is_replacement_recorded = |replaced_node| {
+            state.node(NodeId(request.node)).is_some_and(|row| row.replaces == Some(replaced_node))
+        };
+        if let Some(replaced_node) = replaces.filter(|replaced_node| !is_replacement_recorded(*replaced_node))
+        {
             let suggested_action = format!(
                 "add node {} without replacing it, then run `meridian node drain {replaced_node}`",
                 request.node
@@ -112,7 +119,9 @@ impl Admin {
         }
         self.enable_membership_changes(timeout / 3).await?;
         if let Some(replaced_node) = replaces.and_then(|replaced_node| state.node(replaced_node))
-            && addresses.iter().any(|address| [&replaced_node.peer_address, &replaced_node.client_address].contains(&address))
+            && addresses.iter().any(|address| {
+                [&replaced_node.peer_address, &replaced_node.client_address].contains(&address)
+            })
         {
             self.gateway().raise_feature_level(FeatureLevel::V0_3).await.map_err(|mut error| {
                 error.message = format!(
@@ -132,7 +141,8 @@ impl Admin {
             peer_address,
             client_address,
             // Provisional value: the added node reports its own feature level once it has joined.
-            max_feature_level: existing_node.map_or(state.feature_level(), |existing_node| existing_node.max_feature_level),
+            max_feature_level: existing_node
+                .map_or(state.feature_level(), |existing_node| existing_node.max_feature_level),
             added_after_genesis: existing_node.is_none_or(|existing_node| existing_node.added_after_genesis),
             replaces,
         };
@@ -147,9 +157,9 @@ impl Admin {
     ) -> Result<v1::DrainNodeResponse, ApiError> {
         let node = NodeId(request.node);
         self.propose_placement(if request.undo {
-            ChangeReplicaSet::Undrain { node }
+            PlacementChange::Undrain { node }
         } else {
-            ChangeReplicaSet::Drain { node }
+            PlacementChange::Drain { node }
         })
         .await?;
         Ok(v1::DrainNodeResponse {})
@@ -166,13 +176,13 @@ impl Admin {
             Some(join) => {
                 self.check_ready()?;
                 let changes = vec![
-                    ChangeReplicaSet::JoinNode(join),
-                    ChangeReplicaSet::Drain { node },
-                    ChangeReplicaSet::RemoveNode { node },
+                    PlacementChange::JoinNode(join),
+                    PlacementChange::Drain { node },
+                    PlacementChange::RemoveNode { node },
                 ];
                 self.region().request_changes(changes).await.map_err(|error| self.placement_error(error))?;
             }
-            None => self.propose_placement(ChangeReplicaSet::RemoveNode { node }).await?,
+            None => self.propose_placement(PlacementChange::RemoveNode { node }).await?,
         }
         self.enable_membership_changes(PROPOSE_TIMEOUT).await?;
         self.change_catalog(catalog::Change::RemoveNode(node), PROPOSE_TIMEOUT).await?;
@@ -207,9 +217,13 @@ impl Admin {
             remote_seqs: request.recovered.into_iter().map(Seq).collect(),
             ..PastIncarnation::default()
         };
-        let past_incarnations = request.past.into_iter().map(PastIncarnation::try_from).collect::<Result<Vec<_>, _>>()?;
+        let past_incarnations =
+            request.past.into_iter().map(PastIncarnation::try_from).collect::<Result<Vec<_>, _>>()?;
         // Older clients send `recovered` instead of `past`.
-        let past_incarnations = past_incarnations.into_iter().chain((!recovered.remote_seqs.is_empty()).then_some(recovered)).collect();
+        let past_incarnations = past_incarnations
+            .into_iter()
+            .chain((!recovered.remote_seqs.is_empty()).then_some(recovered))
+            .collect();
         let nodes = |ids: Vec<u32>| ids.into_iter().map(NodeId).collect::<Vec<_>>();
         let restore = RestoreRegion {
             region: region.id,
@@ -220,10 +234,15 @@ impl Admin {
         };
         let timeout = call_timeout(request.timeout_ms);
         let (region_id, lost_nodes) = (region.id, restore.lost_nodes.clone());
-        self.reject_if_alive(lost_nodes.clone(), "start or drain the nodes that are down", timeout / 4).await?;
+        self.reject_if_alive(lost_nodes.clone(), "start or drain the nodes that are down", timeout / 4)
+            .await?;
         // Survey the surviving data again, because the client may reach fewer nodes than this node does.
-        let (surveyed_incarnations, _) = survey_surviving_data(&state, &restore, &BTreeSet::new(), timeout / 4).await;
-        let restore = RestoreRegion { past_incarnations: merge_past_incarnations(restore.past_incarnations, surveyed_incarnations), ..restore };
+        let (surveyed_incarnations, _) =
+            survey_surviving_data(&state, &restore, &BTreeSet::new(), timeout / 4).await;
+        let restore = RestoreRegion {
+            past_incarnations: merge_past_incarnations(restore.past_incarnations, surveyed_incarnations),
+            ..restore
+        };
         tracing::warn!(%restore, "restoring a region at an operator's request");
         self.enable_membership_changes(timeout / 4).await?;
         let change_result = self.change_catalog(catalog::Change::RestoreRegion(restore), timeout / 4).await;
@@ -326,9 +345,15 @@ impl Admin {
 }
 
 /// Merges two reports of the data that survives from past incarnations.
-fn merge_past_incarnations(mut past_incarnations: Vec<PastIncarnation>, surveyed_incarnations: Vec<PastIncarnation>) -> Vec<PastIncarnation> {
+fn merge_past_incarnations(
+    mut past_incarnations: Vec<PastIncarnation>,
+    surveyed_incarnations: Vec<PastIncarnation>,
+) -> Vec<PastIncarnation> {
     for surveyed_incarnations in surveyed_incarnations {
-        match past_incarnations.iter_mut().find(|past_incarnations| past_incarnations.origin == surveyed_incarnations.origin) {
+        match past_incarnations
+            .iter_mut()
+            .find(|past_incarnations| past_incarnations.origin == surveyed_incarnations.origin)
+        {
             Some(past_incarnations) => past_incarnations.merge(&surveyed_incarnations),
             None => past_incarnations.push(surveyed_incarnations),
         }
@@ -348,12 +373,17 @@ mod tests {
             node_seqs: [(NodeId(3), node_seqs.iter().copied().map(Seq).collect())].into(),
         };
         let reported = vec![past_incarnations(1, &[5, 0], &[1, 9])];
-        let surveyed_incarnations = vec![past_incarnations(1, &[4, 7], &[2, 8]), past_incarnations(2, &[1], &[1])];
+        let surveyed_incarnations =
+            vec![past_incarnations(1, &[4, 7], &[2, 8]), past_incarnations(2, &[1], &[1])];
         assert_eq!(
             merge_past_incarnations(reported, surveyed_incarnations.clone()),
             [past_incarnations(1, &[5, 7], &[2, 9]), past_incarnations(2, &[1], &[1])]
         );
-        assert_eq!(merge_past_incarnations(Vec::new(), surveyed_incarnations.clone()), surveyed_incarnations, "the requester reached no node");
+        assert_eq!(
+            merge_past_incarnations(Vec::new(), surveyed_incarnations.clone()),
+            surveyed_incarnations,
+            "the requester reached no node"
+        );
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_metadata::placement::{ChangeReplicaSet, ShardRow};
+use meridian_metadata::placement::{PlacementChange, ShardRow};
 use meridian_region::PlacementChangeError;
 use meridian_shard::{Progress, ShardHandle};
 use meridian_types::{NodeId, ShardId, ShardNo};
@@ -20,12 +20,15 @@ impl Admin {
         let self_id = self.local_node().node;
         let placed_shards = placement.shards().map(|(shard, row)| {
             let is_replica = row.members.contains(&self_id) || row.learner == Some(self_id);
-            let progress =
-                local_shards.get(&shard).filter(|_| include_unplaced || is_replica).map(ShardHandle::progress);
+            let progress = local_shards
+                .get(&shard)
+                .filter(|_| include_unplaced || is_replica)
+                .map(ShardHandle::progress);
             shard_to_wire(shard, row, self_id, progress.as_ref())
         });
         let mut shards: Vec<v1::Shard> = placed_shards.collect();
-        let unplaced_shards = local_shards.iter().filter(|(shard, _)| include_unplaced && placement.shard(**shard).is_none());
+        let unplaced_shards =
+            local_shards.iter().filter(|(shard, _)| include_unplaced && placement.shard(**shard).is_none());
         shards.extend(unplaced_shards.map(|(shard, handle)| {
             let progress = handle.progress();
             let damaged = progress.is_damaged;
@@ -49,7 +52,7 @@ impl Admin {
         })?;
         let shard = ShardId { origin, no: ShardNo(no) };
         let (from, to) = (NodeId(request.from), NodeId(request.to));
-        self.propose_placement(ChangeReplicaSet::Move { shard, from, to }).await?;
+        self.propose_placement(PlacementChange::Move { shard, from, to }).await?;
         Ok(v1::MoveShardResponse {})
     }
 
@@ -65,11 +68,11 @@ impl Admin {
             );
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-        self.propose_placement(ChangeReplicaSet::SetReplication { replicas }).await?;
+        self.propose_placement(PlacementChange::SetReplication { replicas }).await?;
         Ok(v1::SetReplicationResponse {})
     }
 
-    pub(crate) async fn propose_placement(&self, change: ChangeReplicaSet) -> Result<(), ApiError> {
+    pub(crate) async fn propose_placement(&self, change: PlacementChange) -> Result<(), ApiError> {
         self.check_ready()?;
         self.region().request_change(change).await.map_err(|error| self.placement_error(error))
     }
@@ -77,19 +80,26 @@ impl Admin {
     /// Converts a placement error to an API error. It adds region names, which placement does not know.
     pub(crate) fn placement_error(&self, error: PlacementChangeError) -> ApiError {
         match error {
-            PlacementChangeError::Rejected(reason) => {
-                ApiError::new(Reason::PlacementRefused, self.catalog().state().replace_ids_with_names(&reason))
-            }
+            PlacementChangeError::Rejected(reason) => ApiError::new(
+                Reason::PlacementRefused,
+                self.catalog().state().replace_ids_with_names(&reason),
+            ),
             PlacementChangeError::Group(error) => ApiError::from(error),
         }
     }
 }
 
-fn shard_to_wire(shard: ShardId, row: &ShardRow, self_id: NodeId, local_progress: Option<&Progress>) -> v1::Shard {
+fn shard_to_wire(
+    shard: ShardId,
+    row: &ShardRow,
+    self_id: NodeId,
+    local_progress: Option<&Progress>,
+) -> v1::Shard {
     use v1::shard::Role;
     let placement_leader = row.leader().map(|elected| (elected.node, elected.epoch));
     // The local replica and the placement state can each be out of date, so use the leader with the highest epoch.
-    let local_leader = local_progress.and_then(|p| p.leader_epoch.map(|epoch| (self_id, epoch)).or(p.followed_leader));
+    let local_leader =
+        local_progress.and_then(|p| p.leader_epoch.map(|epoch| (self_id, epoch)).or(p.followed_leader));
     let leader = placement_leader.into_iter().chain(local_leader).max_by_key(|(_, epoch)| *epoch);
     let leader = leader.filter(|(_, epoch)| *epoch >= row.latest_epoch);
     let epoch = leader.map_or(row.latest_epoch, |(_, epoch)| epoch);

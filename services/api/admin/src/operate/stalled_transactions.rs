@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::placement::{ChangeReplicaSet, SkippedTransaction};
+use meridian_metadata::placement::{PlacementChange, SkippedTransaction};
 use meridian_storage::index::OpenTransaction;
 use meridian_types::stall_setting::skip_stalled_after;
 use meridian_types::{Lane, NodeId, Offset, ProducerId, RegionId};
@@ -51,8 +51,11 @@ impl Admin {
 
     async fn poll_stalls(&self) -> Result<(), ApiError> {
         let (catalog, overview_state) = (self.catalog().state(), self.reads().overview_state());
-        let links =
-            self.links().statuses().into_iter().filter(|link| !link.is_lag_known || link.relay_region.is_some());
+        let links = self
+            .links()
+            .statuses()
+            .into_iter()
+            .filter(|link| !link.is_lag_known || link.relay_region.is_some());
         let unreachable_names: BTreeSet<_> = links.filter_map(|link| link.origin_region).collect();
         let unreachable_regions: BTreeSet<RegionId> =
             catalog.regions().filter(|row| unreachable_names.contains(&row.name)).map(|row| row.id).collect();
@@ -64,8 +67,11 @@ impl Admin {
             blocked_lanes.iter().map(|(lane, (end, _))| (*lane, *end)),
         );
 
-        let (mut report, mut overdue_transactions, mut stalled_transactions) = (Vec::new(), Vec::new(), BTreeSet::new());
-        for (lane, (end, open_transactions)) in blocked_lanes.into_iter().filter(|(lane, _)| self.leads_lane(*lane)) {
+        let (mut report, mut overdue_transactions, mut stalled_transactions) =
+            (Vec::new(), Vec::new(), BTreeSet::new());
+        for (lane, (end, open_transactions)) in
+            blocked_lanes.into_iter().filter(|(lane, _)| self.leads_lane(*lane))
+        {
             let stalled_for = overview_state.stalls.lock().stalled_for(lane, now);
             let (Some(age), Some(stream)) = (stalled_for, catalog.stream(lane.stream)) else { continue };
             let is_overdue = skip_stalled_after(&stream.settings.labels).is_some_and(|limit| age >= limit);
@@ -83,7 +89,8 @@ impl Admin {
         }
         let skips: Vec<SkippedTransaction> =
             self.region().placement().skips().filter(|skip| self.leads_lane(skip.lane)).copied().collect();
-        let unreported_skips = skips.iter().filter(|skip| !stalled_transactions.contains(&(skip.lane, skip.first_offset)));
+        let unreported_skips =
+            skips.iter().filter(|skip| !stalled_transactions.contains(&(skip.lane, skip.first_offset)));
         report.extend(unreported_skips.map(|skip| describe_skip(self.gateway(), skip)));
         self.update_stall_metrics(&report);
         report.truncate(MAX_REPORTED_TRANSACTIONS);
@@ -147,7 +154,7 @@ impl Admin {
             for skip in skips {
                 let SkippedTransaction { lane, producer, first_offset, lane_end_offset, .. } = skip;
                 if admin.catalog().state().is_deleted(lane.stream) {
-                    changes.push(ChangeReplicaSet::RemoveSkip(skip));
+                    changes.push(PlacementChange::RemoveSkip(skip));
                     continue;
                 }
                 // Wait until the skipped range is applied locally, because the index reports any batch that it has no
@@ -155,7 +162,9 @@ impl Admin {
                 if reader.lane(lane)?.is_none_or(|state| state.end < lane_end_offset) {
                     continue;
                 }
-                let outcome = reader.transaction_outcomes(lane, first_offset, lane_end_offset)?.status(producer, first_offset);
+                let outcome = reader
+                    .transaction_outcomes(lane, first_offset, lane_end_offset)?
+                    .status(producer, first_offset);
                 let is_stored = reader.lane(lane)?.is_some_and(|state| state.start < lane_end_offset);
                 changes.extend(review_skip(
                     skip,
@@ -213,7 +222,7 @@ impl Admin {
     async fn record_skips(&self, stalled_transactions: &[v1::StalledTransaction]) -> Result<(), ApiError> {
         let skipped_at = self.clock().now();
         let change = |row: &v1::StalledTransaction| {
-            Some(ChangeReplicaSet::PutSkip(SkippedTransaction {
+            Some(PlacementChange::PutSkip(SkippedTransaction {
                 lane: Lane::try_from(row.lane.as_ref()?).ok()?,
                 producer: ProducerId(row.producer_id),
                 first_offset: Offset(row.first),
@@ -222,11 +231,11 @@ impl Admin {
                 committed_at: None,
             }))
         };
-        let changes: Vec<ChangeReplicaSet> = stalled_transactions.iter().filter_map(change).collect();
+        let changes: Vec<PlacementChange> = stalled_transactions.iter().filter_map(change).collect();
         self.propose_skip_changes(&changes).await
     }
 
-    async fn propose_skip_changes(&self, changes: &[ChangeReplicaSet]) -> Result<(), ApiError> {
+    async fn propose_skip_changes(&self, changes: &[PlacementChange]) -> Result<(), ApiError> {
         for changes in changes.chunks(CHANGES_PER_COMMAND) {
             self.check_skips_supported().await?;
             self.region()
@@ -234,7 +243,11 @@ impl Admin {
                 .await
                 .map_err(|error| self.placement_error(error))?;
             for change in changes {
-                let ChangeReplicaSet::PutSkip(SkippedTransaction { lane, first_offset, committed_at, .. }) = change else { continue };
+                let PlacementChange::PutSkip(SkippedTransaction { lane, first_offset, committed_at, .. }) =
+                    change
+                else {
+                    continue;
+                };
                 if committed_at.is_some() {
                     tracing::warn!(%lane, %first_offset, "a skipped transaction was committed: some readers may have missed its events");
                 } else {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{self, Catalog, Command, StreamDeletion, SettleDeletion, StreamRow};
+use meridian_metadata::catalog::{self, Catalog, Command, SettleDeletion, StreamDeletion, StreamRow};
 use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -83,12 +83,19 @@ impl Admin {
         let task = tokio::spawn(async move {
             let state = admin.catalog().state();
             let Some(deletion) = state.deletion(stream).cloned() else { return };
-            let regions: BTreeSet<_> =
-                unconfirmed_nodes.iter().filter_map(|node| deletion.pending_nodes.get(node)).copied().collect();
+            let regions: BTreeSet<_> = unconfirmed_nodes
+                .iter()
+                .filter_map(|node| deletion.pending_nodes.get(node))
+                .copied()
+                .collect();
             let lanes: Vec<_> =
                 end_offsets.lanes().filter(|(lane, _)| regions.contains(&lane.origin.region)).collect();
-            let confirmed_nodes =
-                deletion.pending_nodes.keys().copied().filter(|node| !unconfirmed_nodes.contains(node)).collect();
+            let confirmed_nodes = deletion
+                .pending_nodes
+                .keys()
+                .copied()
+                .filter(|node| !unconfirmed_nodes.contains(node))
+                .collect();
             // Record the confirming nodes after the end offsets, so that no events count as stray (accepted after the
             // deletion) only because their lane's end is missing.
             let parts = lanes
@@ -133,7 +140,11 @@ impl Admin {
         let extents = self.reads().extents(deletion.stream.id, shards, None).await?;
         let stray = extents.into_iter().filter_map(|extent| {
             let first_stray_offset = deletion.first_stray_offset(extent.lane)?.max(extent.start);
-            (first_stray_offset < extent.end).then_some(StrayRange { lane: extent.lane, start_offset: first_stray_offset, end_offset: extent.end })
+            (first_stray_offset < extent.end).then_some(StrayRange {
+                lane: extent.lane,
+                start_offset: first_stray_offset,
+                end_offset: extent.end,
+            })
         });
         Ok(stray.collect())
     }
@@ -153,11 +164,13 @@ impl Admin {
             "" => StreamId(0),
             token => StreamId(token.parse().map_err(invalid_token)?),
         };
-        let page_size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
-            as usize;
+        let page_size =
+            if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
+                as usize;
         let state = self.catalog().state();
-        let rows =
-            state.deletions().filter(|row| row.stream.tenant == principal.tenant && row.stream.id > previous_page_end);
+        let rows = state
+            .deletions()
+            .filter(|row| row.stream.tenant == principal.tenant && row.stream.id > previous_page_end);
         let (mut page, mut budget) = (v1::ListDeletionsResponse::default(), PageBudget::new(page_size));
         let mut last_listed_stream = previous_page_end;
         for deletion in rows {
@@ -223,7 +236,9 @@ impl Admin {
                 .map(|deletion| (deletion, self.represented_nodes(&state, deletion)))
                 .filter(|(_, nodes)| !nodes.is_empty())
                 .collect();
-            first_seen.retain(|stream, _| pending_deletions.iter().any(|(deletion, _)| deletion.stream.id == *stream));
+            first_seen.retain(|stream, _| {
+                pending_deletions.iter().any(|(deletion, _)| deletion.stream.id == *stream)
+            });
             if !self.is_ready() {
                 continue;
             }
@@ -241,7 +256,8 @@ impl Admin {
                         let _ = self.propose_settlement(catalog::Change::SettleDeletion(settlement)).await;
                     }
                     Ok(strays) => {
-                        stray_event_count += strays.iter().map(|stray| stray.end_offset.0 - stray.start_offset.0).sum::<u64>()
+                        stray_event_count +=
+                            strays.iter().map(|stray| stray.end_offset.0 - stray.start_offset.0).sum::<u64>()
                     }
                     Err(error) => {
                         tracing::debug!(%error, %stream, "failed to count the events accepted after a deletion");

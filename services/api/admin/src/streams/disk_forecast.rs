@@ -46,8 +46,13 @@ impl RetentionUsage {
             [disk.full_in_ms, self.ms_to_grow_by(disk.disk_free_bytes)].into_iter().flatten().min()?;
         let ms_until_age_limit = self.max_age_ms.map(|limit| limit.saturating_sub(self.age_ms));
         let headroom_bytes = self.max_bytes.map(|limit| limit.saturating_sub(self.bytes));
-        let ms_until_size_limit = headroom_bytes.map(|headroom_bytes| self.ms_to_grow_by(headroom_bytes).unwrap_or(0));
-        let first_drop_ms = [ms_until_age_limit, ms_until_size_limit].into_iter().flatten().min().unwrap_or(FORECAST_HORIZON_MS);
+        let ms_until_size_limit =
+            headroom_bytes.map(|headroom_bytes| self.ms_to_grow_by(headroom_bytes).unwrap_or(0));
+        let first_drop_ms = [ms_until_age_limit, ms_until_size_limit]
+            .into_iter()
+            .flatten()
+            .min()
+            .unwrap_or(FORECAST_HORIZON_MS);
         (full_in_ms < first_drop_ms).then_some(full_in_ms)
     }
 }
@@ -89,13 +94,15 @@ mod tests {
 
     /// Returns the usage of a stream that received 10 GiB in the last ten days.
     fn usage_with_limits(max_days: Option<u64>, max_gib: Option<u64>) -> RetentionUsage {
-        let (max_age_ms, max_bytes) = (max_days.map(|days_until_full| days_until_full * DAY_MS), max_gib.map(|gib| gib * GIB));
+        let (max_age_ms, max_bytes) =
+            (max_days.map(|days_until_full| days_until_full * DAY_MS), max_gib.map(|gib| gib * GIB));
         RetentionUsage { bytes: 10 * GIB, age_ms: 10 * DAY_MS, max_age_ms, max_bytes }
     }
 
     #[test]
     fn forecasts_full_disk_when_retention_exceeds_capacity() {
-        let days_until_full = |usage: RetentionUsage, disk: &NodeUsage| usage.ms_until_full(disk).map(|ms| ms / DAY_MS);
+        let days_until_full =
+            |usage: RetentionUsage, disk: &NodeUsage| usage.ms_until_full(disk).map(|ms| ms / DAY_MS);
         // Steady state: with ten days of retention, disk usage is constant.
         let steady_disk = disk(20, None);
         assert_eq!(days_until_full(usage_with_limits(Some(10), None), &steady_disk), None);
@@ -106,7 +113,11 @@ mod tests {
         // This disk fills sooner, because other streams grow too.
         let filling_disk = disk(20, Some(5));
         assert_eq!(days_until_full(usage_with_limits(Some(31), None), &filling_disk), Some(5));
-        assert_eq!(days_until_full(usage_with_limits(Some(12), None), &filling_disk), None, "something goes before");
+        assert_eq!(
+            days_until_full(usage_with_limits(Some(12), None), &filling_disk),
+            None,
+            "something goes before"
+        );
         // A size limit also bounds growth.
         assert_eq!(days_until_full(usage_with_limits(Some(31), Some(15)), &steady_disk), None);
         assert_eq!(days_until_full(usage_with_limits(None, Some(40)), &steady_disk), Some(20));
@@ -114,8 +125,10 @@ mod tests {
 
     #[test]
     fn new_stream_uses_only_disk_forecast() {
-        let new_stream =
-            |max_days: u64| RetentionUsage { max_age_ms: Some(max_days * DAY_MS), ..RetentionUsage::default() };
+        let new_stream = |max_days: u64| RetentionUsage {
+            max_age_ms: Some(max_days * DAY_MS),
+            ..RetentionUsage::default()
+        };
         assert_eq!(new_stream(7).ms_until_full(&disk(20, None)), None);
         assert_eq!(new_stream(7).ms_until_full(&disk(20, Some(3))), Some(3 * DAY_MS));
         assert_eq!(new_stream(2).ms_until_full(&disk(20, Some(3))), None);

@@ -80,11 +80,16 @@ impl Admin {
                     let Gap { lane, start_offset, end_offset, .. } = gap;
                     // Do not require the other region to have the start of the gap if retention may have dropped it
                     // there too.
-                    let is_expiring = gap.cause != GapCause::NeverReceived && gap.earliest_received_at() < retention_cutoff;
+                    let is_expiring =
+                        gap.cause != GapCause::NeverReceived && gap.earliest_received_at() < retention_cutoff;
                     let required_start = if is_expiring { end_offset } else { start_offset };
-                    let covers_gap = |range: &&RemoteRange| range.start <= required_start && range.end >= end_offset;
+                    let covers_gap =
+                        |range: &&RemoteRange| range.start <= required_start && range.end >= end_offset;
                     let covering_ranges = remote_ranges.get(&lane).into_iter().flatten().filter(covers_gap);
-                    holders.insert((lane, start_offset), covering_ranges.map(|range| range.region.clone()).collect());
+                    holders.insert(
+                        (lane, start_offset),
+                        covering_ranges.map(|range| range.region.clone()).collect(),
+                    );
                 }
             }
             self.gap_holders().replace(holders);

@@ -42,7 +42,11 @@ struct BatchPosition {
 
 impl BatchPosition {
     fn from_batch(batch: &LaneBatch) -> Self {
-        Self { base_offset: batch.base_offset, next_offset: batch.next_offset(), received_at: Hlc(batch.hlc).time() }
+        Self {
+            base_offset: batch.base_offset,
+            next_offset: batch.next_offset(),
+            received_at: Hlc(batch.hlc).time(),
+        }
     }
 }
 
@@ -205,23 +209,29 @@ impl Admin {
         }
         let extents = self.reads().extents(row.id, self.reads().shards_of_stream(&row), None).await?;
         let lane_retention = stream::iter(extents).map(|extent| self.lane_retention(extent, &bounds, now));
-        let lane_retention: Vec<LaneRetention> = lane_retention.buffered(MAX_CONCURRENT_LANES).try_collect().await?;
+        let lane_retention: Vec<LaneRetention> =
+            lane_retention.buffered(MAX_CONCURRENT_LANES).try_collect().await?;
         let lagging = self.lagging_regions(&lane_retention, now).await?;
         let disk_full_at_ms = match limits {
             Some((max_age_ms, max_lane_bytes)) => {
-                let oldest_received_at = lane_retention.iter().filter_map(|lane_retention| lane_retention.oldest_received_at).min();
+                let oldest_received_at = lane_retention
+                    .iter()
+                    .filter_map(|lane_retention| lane_retention.oldest_received_at)
+                    .min();
                 let usage = disk_forecast::RetentionUsage {
                     bytes: lane_retention.iter().map(|lane_retention| lane_retention.extent.bytes).sum(),
-                    age_ms: oldest_received_at.map_or(0, |oldest_received_at| now.0.saturating_sub(oldest_received_at.0)),
+                    age_ms: oldest_received_at
+                        .map_or(0, |oldest_received_at| now.0.saturating_sub(oldest_received_at.0)),
                     max_age_ms,
-                    max_bytes: max_lane_bytes.map(|limits| limits.saturating_mul(lane_retention.len() as u64)),
+                    max_bytes: max_lane_bytes
+                        .map(|limits| limits.saturating_mul(lane_retention.len() as u64)),
                 };
                 disk_full_at(self, usage, &row, now).await
             }
             None => None,
         };
-        let lanes =
-            lane_retention.into_iter().map(|LaneRetention { extent, oldest_received_at, new_start, newest_dropped_at }| {
+        let lanes = lane_retention.into_iter().map(
+            |LaneRetention { extent, oldest_received_at, new_start, newest_dropped_at }| {
                 let origin_region = state.region(extent.lane.origin.region);
                 let lagging = self.reads().shard_of(extent.lane).and_then(|shard| lagging.get(&shard));
                 let will_drop = |first: Timestamp| {
@@ -240,11 +250,12 @@ impl Admin {
                     is_held: is_held && !unread_by.is_empty(),
                     unread_by,
                 }
-            });
+            },
+        );
         Ok(v1::GetRetentionResponse {
             stream_id: row.id.0,
             region: self.local_node().region.to_string(),
-             retention_ms,
+            retention_ms,
             retention_bytes: bytes,
             lanes: lanes.collect(),
             now_ms: now.0,
@@ -259,7 +270,8 @@ impl Admin {
         now: Timestamp,
     ) -> Result<LaneRetention, ApiError> {
         let lane = extent.lane;
-        let first_batch = if extent.start < extent.end { self.batch_at(lane, extent.start).await? } else { None };
+        let first_batch =
+            if extent.start < extent.end { self.batch_at(lane, extent.start).await? } else { None };
         let trim_offset = bounds
             .trim_before
             .as_ref()
@@ -279,7 +291,12 @@ impl Admin {
             }
             false => None,
         };
-        Ok(LaneRetention { extent, oldest_received_at: first_batch.map(|first_batch| first_batch.received_at), new_start, newest_dropped_at })
+        Ok(LaneRetention {
+            extent,
+            oldest_received_at: first_batch.map(|first_batch| first_batch.received_at),
+            new_start,
+            newest_dropped_at,
+        })
     }
 
     /// For each locally written shard that is about to drop events, returns the regions that still lag behind, each
@@ -291,10 +308,12 @@ impl Admin {
     ) -> Result<BTreeMap<ShardId, Vec<(String, Timestamp)>>, ApiError> {
         let local_origin = self.host().local_origin();
         let dropping_lanes = lane_retention.iter().filter(|lane_retention| {
-            lane_retention.new_start > lane_retention.extent.start && lane_retention.extent.lane.origin == local_origin
+            lane_retention.new_start > lane_retention.extent.start
+                && lane_retention.extent.lane.origin == local_origin
         });
-        let shards: BTreeSet<ShardId> =
-            dropping_lanes.filter_map(|lane_retention| self.reads().shard_of(lane_retention.extent.lane)).collect();
+        let shards: BTreeSet<ShardId> = dropping_lanes
+            .filter_map(|lane_retention| self.reads().shard_of(lane_retention.extent.lane))
+            .collect();
         let mut lagging = BTreeMap::new();
         for shard in shards {
             let (links, _) = self.at_risk_for_shards([shard]).await?;
@@ -383,7 +402,11 @@ mod tests {
         let position = sizes.iter().map(|(events, received)| {
             let base = next;
             next += events;
-            BatchPosition { base_offset: Offset(base), next_offset: Offset(next), received_at: Timestamp(*received) }
+            BatchPosition {
+                base_offset: Offset(base),
+                next_offset: Offset(next),
+                received_at: Timestamp(*received),
+            }
         });
         position.collect()
     }
@@ -395,8 +418,9 @@ mod tests {
         for time in 0..15 {
             for start in [10, 12, 18, 119] {
                 let remaining = || batches.iter().filter(|batch| batch.next_offset > Offset(start));
-                let expected =
-                    remaining().find(|batch| batch.received_at.0 >= time).map_or(end, |batch| batch.base_offset);
+                let expected = remaining()
+                    .find(|batch| batch.received_at.0 >= time)
+                    .map_or(end, |batch| batch.base_offset);
                 let mut search = TimeSearch { low: Offset(start), high: end };
                 let mut probes = 0;
                 while let Some(offset) = search.next_probe() {

@@ -132,7 +132,7 @@ mod tests {
             };
             let settings = v1::StreamSettings {
                 partitions: 1,
-                 retention_ms,
+                retention_ms,
                 retention_bytes: bytes,
                 region_retention: regions.iter().map(retention).collect(),
                 ..v1::StreamSettings::default()
@@ -167,7 +167,8 @@ mod tests {
     fn skip_stalled_label_must_be_milliseconds() {
         let with_label = |value: &str| {
             let labels = [(SKIP_STALLED_LABEL.to_owned(), value.to_owned())].into();
-            validate_settings(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[]).is_ok()
+            validate_settings(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[])
+                .is_ok()
         };
         assert_eq!(["5000", "4999", "20m", ""].map(with_label), [true, false, false, false]);
     }

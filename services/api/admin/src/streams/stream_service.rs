@@ -68,7 +68,11 @@ impl StreamApi {
         match outcome {
             Outcome::StreamCreated { stream, created } => {
                 let stream = Some(stream_to_wire(principal.tenant_name.as_str(), &stream));
-                Ok(v1::CreateStreamResponse { stream, created, unheard: self.nodes_to_wire(&unconfirmed_node_ids) })
+                Ok(v1::CreateStreamResponse {
+                    stream,
+                    created,
+                    unheard: self.nodes_to_wire(&unconfirmed_node_ids),
+                })
             }
             other => Err(unexpected_outcome(&other)),
         }
@@ -77,7 +81,9 @@ impl StreamApi {
     async fn update(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, ApiError> {
         let (principal, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let mut requested_settings = request.settings;
-        if let Some(requested_settings) = requested_settings.as_mut().filter(|_| !request.has_region_retention) {
+        if let Some(requested_settings) =
+            requested_settings.as_mut().filter(|_| !request.has_region_retention)
+        {
             // Preserve `region_retention`, because an older client omits it without meaning to clear it.
             requested_settings.region_retention = v1::StreamSettings::from(&row.settings).region_retention;
         }
@@ -130,8 +136,9 @@ impl StreamApi {
                 )
             })?),
         };
-        let page_size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
-            as usize;
+        let page_size =
+            if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
+                as usize;
         let state = self.0.catalog().state();
         let tenant = &principal.tenant_name;
         let can_see_all_streams = self.0.gateway().can_see(&Resource::Tenant(tenant.clone()));
@@ -257,7 +264,8 @@ mod tests {
     fn page_sizes(all_streams: &[v1::Stream], page_size: usize) -> Vec<usize> {
         let (mut pages, mut token) = (Vec::new(), String::new());
         loop {
-            let remaining_streams = all_streams.iter().filter(|stream| stream.name.as_ref().unwrap().stream > token);
+            let remaining_streams =
+                all_streams.iter().filter(|stream| stream.name.as_ref().unwrap().stream > token);
             let page = first_page(remaining_streams.cloned(), page_size);
             assert!(page.encoded_len() < 4 << 20);
             pages.push(page.streams.len());

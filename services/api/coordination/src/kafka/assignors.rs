@@ -73,17 +73,25 @@ struct SubscribedTopic {
 impl SubscribedTopic {
     /// Returns the subscriber with the fewest assigned partitions.
     fn least_loaded(&self, assignments: &[BTreeSet<TopicPartition>]) -> usize {
-        self.subscriber_indices.iter().copied().min_by_key(|member| assignments[*member].len()).unwrap_or_default()
+        self.subscriber_indices
+            .iter()
+            .copied()
+            .min_by_key(|member| assignments[*member].len())
+            .unwrap_or_default()
     }
 }
 
-fn assign_by_range(members: usize, topics: &BTreeMap<Uuid, SubscribedTopic>) -> Vec<BTreeSet<TopicPartition>> {
+fn assign_by_range(
+    members: usize,
+    topics: &BTreeMap<Uuid, SubscribedTopic>,
+) -> Vec<BTreeSet<TopicPartition>> {
     let mut assignments = vec![BTreeSet::new(); members];
     for (&id, topic) in topics {
         let count = topic.subscriber_indices.len();
         for partition in 0..topic.partitions {
             // The first members get one extra partition if the count does not divide evenly.
-            let (per_member, extra_partitions) = (topic.partitions as usize / count, topic.partitions as usize % count);
+            let (per_member, extra_partitions) =
+                (topic.partitions as usize / count, topic.partitions as usize % count);
             let index = partition as usize;
             let position = if index < extra_partitions * (per_member + 1) {
                 index / (per_member + 1)
@@ -137,12 +145,15 @@ fn next_move(
     let mut members_by_load: Vec<usize> = (0..assignments.len()).collect();
     members_by_load.sort_by_key(|member| Reverse(assignments[*member].len()));
     members_by_load.into_iter().find_map(|from_member| {
-        let moves =
-            least_loaded.iter().filter(|(_, to_member)| assignments[*to_member].len() + 1 < assignments[from_member].len());
+        let moves = least_loaded
+            .iter()
+            .filter(|(_, to_member)| assignments[*to_member].len() + 1 < assignments[from_member].len());
         let moves = moves.filter_map(|&(topic, to_member)| {
             let first_partition = TopicPartition { topic, partition: 0 };
-            let partition =
-                assignments[from_member].range(first_partition..).next().filter(|candidate| candidate.topic == topic)?;
+            let partition = assignments[from_member]
+                .range(first_partition..)
+                .next()
+                .filter(|candidate| candidate.topic == topic)?;
             Some((from_member, to_member, *partition))
         });
         moves.min_by_key(|(_, to_member, _)| assignments[*to_member].len())
@@ -166,8 +177,11 @@ mod tests {
         members: &[Topics],
         previous_assignment: &[BTreeSet<TopicPartition>],
     ) -> Vec<BTreeSet<TopicPartition>> {
-        let members: Vec<Subscriber<'_>> =
-            members.iter().zip(previous_assignment).map(|(topics, previous_assignment)| Subscriber { topics, previous_assignment }).collect();
+        let members: Vec<Subscriber<'_>> = members
+            .iter()
+            .zip(previous_assignment)
+            .map(|(topics, previous_assignment)| Subscriber { topics, previous_assignment })
+            .collect();
         assignor.assign(&members)
     }
 

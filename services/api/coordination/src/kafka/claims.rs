@@ -29,7 +29,9 @@ pub type Claims = BTreeSet<Claim>;
 pub fn are_connected<'a>(members: impl Iterator<Item = &'a Claims>) -> bool {
     let mut unvisited: BTreeSet<&Claims> = members.collect();
     let mut connected_claims = unvisited.pop_first().cloned().unwrap_or_default();
-    while let Some(member_claims) = unvisited.iter().copied().find(|claims| !claims.is_disjoint(&connected_claims)) {
+    while let Some(member_claims) =
+        unvisited.iter().copied().find(|claims| !claims.is_disjoint(&connected_claims))
+    {
         unvisited.remove(member_claims);
         connected_claims.extend(member_claims.iter().cloned());
     }

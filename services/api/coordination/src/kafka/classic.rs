@@ -195,7 +195,16 @@ impl<W> ClassicGroup<W> {
     pub fn new(generation: i32) -> Self {
         let (protocol_type, protocol, leader) = Default::default();
         let (members, pending_members, responses) = Default::default();
-        Self { phase: Phase::Empty, generation, protocol_type, protocol, leader, members, pending_members, responses }
+        Self {
+            phase: Phase::Empty,
+            generation,
+            protocol_type,
+            protocol,
+            leader,
+            members,
+            pending_members,
+            responses,
+        }
     }
 
     /// Handles a request and returns the responses that are now ready, possibly for other members too.
@@ -229,7 +238,8 @@ impl<W> ClassicGroup<W> {
             Phase::Empty | Phase::Joining { .. } => false,
         };
         let is_expired = |member: &Member<W>| {
-            member.session_deadline().is_some_and(|end| now >= end) || is_rebalance_overdue && !member.has_synced
+            member.session_deadline().is_some_and(|end| now >= end)
+                || is_rebalance_overdue && !member.has_synced
         };
         let expired_members: Vec<Arc<str>> =
             self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
@@ -326,7 +336,8 @@ impl<W> ClassicGroup<W> {
                 + member.assignment.len()
                 + protocols.map(|supported| supported.metadata.len()).sum::<usize>()
         };
-        self.members.values().map(member_bytes).sum::<usize>() + self.pending_members.len() * MEMBER_OVERHEAD_BYTES
+        self.members.values().map(member_bytes).sum::<usize>()
+            + self.pending_members.len() * MEMBER_OVERHEAD_BYTES
     }
 
     /// Returns the ID of the member that has this instance ID.
@@ -607,8 +618,9 @@ impl<W> ClassicGroup<W> {
         for join_result in results {
             let Some(member) = self.members.get_mut(&join_result.member) else { continue };
             member.last_seen = now;
-            self.responses
-                .extend(member.join_waiter.take().map(|waiter| (waiter, GroupResponse::JoinResult(join_result))));
+            self.responses.extend(
+                member.join_waiter.take().map(|waiter| (waiter, GroupResponse::JoinResult(join_result))),
+            );
         }
     }
 
@@ -632,7 +644,8 @@ impl<W> ClassicGroup<W> {
 
     /// Selects the protocol that most members prefer among those that all support.
     fn select_protocol(&self) -> Arc<str> {
-        let first_member_protocols = self.members.values().next().into_iter().flat_map(|member| &member.profile.protocols);
+        let first_member_protocols =
+            self.members.values().next().into_iter().flat_map(|member| &member.profile.protocols);
         let common_protocols: BTreeSet<&Arc<str>> = first_member_protocols
             .map(|protocol| &protocol.name)
             .filter(|name| self.members.values().all(|member| member.supports(name)))
@@ -718,7 +731,11 @@ impl<W> ClassicGroup<W> {
             protocol_type: stored.protocol_type.into(),
             protocol: stored.protocol.into(),
             leader: stored.leader.into(),
-            members: stored.members.into_iter().map(|(id, stored_member)| (id.into(), member(stored_member))).collect(),
+            members: stored
+                .members
+                .into_iter()
+                .map(|(id, stored_member)| (id.into(), member(stored_member)))
+                .collect(),
             ..Self::new(stored.generation)
         }
     }

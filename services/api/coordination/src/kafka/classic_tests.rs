@@ -56,7 +56,8 @@ impl Fixture {
     }
 
     fn sync(&mut self, member: &'static str, generation: i32, assignments: &[&str]) -> Option<GroupResponse> {
-        let assignment_for = |member_id: &&str| ((*member_id).into(), Bytes::copy_from_slice(member_id.as_bytes()));
+        let assignment_for =
+            |member_id: &&str| ((*member_id).into(), Bytes::copy_from_slice(member_id.as_bytes()));
         let assignments = assignments.iter().map(assignment_for).collect();
         self.send(
             member,
@@ -212,7 +213,8 @@ fn concurrent_joins_share_generation_and_get_leader_assignment() {
 #[test]
 fn returns_member_id_before_first_join() {
     let mut fixture = Fixture::new();
-    let initial_join = JoinRequest { requires_member_id: true, ..join_request(identity("", None), "a", &["range"]) };
+    let initial_join =
+        JoinRequest { requires_member_id: true, ..join_request(identity("", None), "a", &["range"]) };
     assert_eq!(
         fixture.send("a", GroupRequest::JoinRequest(initial_join)),
         Some(GroupResponse::MemberIdRequired("a".into()))
@@ -223,8 +225,13 @@ fn returns_member_id_before_first_join() {
     );
     fixture.advance(INITIAL_REBALANCE_DELAY);
     assert_eq!(&*fixture.take_join_response("a").member, "a");
-    let unknown_member_response = fixture.send("b", GroupRequest::JoinRequest(join_request(identity("b", None), "x", &["range"])));
-    assert_eq!(unknown_member_response, rejected(ResponseError::UnknownMemberId), "it is of another life of the group");
+    let unknown_member_response =
+        fixture.send("b", GroupRequest::JoinRequest(join_request(identity("b", None), "x", &["range"])));
+    assert_eq!(
+        unknown_member_response,
+        rejected(ResponseError::UnknownMemberId),
+        "it is of another life of the group"
+    );
 }
 
 #[test]
@@ -233,7 +240,10 @@ fn join_triggers_rebalance_and_old_generation_commits_until_it_ends() {
     assert_eq!(fixture.send_join("c", &["range"]), None);
     assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress));
     assert_eq!(fixture.check_commit("a", 1), Ok(()));
-    assert_eq!((fixture.send_join("a", &["range"]), fixture.send_join("b", &["range"]).is_some()), (None, true));
+    assert_eq!(
+        (fixture.send_join("a", &["range"]), fixture.send_join("b", &["range"]).is_some()),
+        (None, true)
+    );
     assert_eq!(
         (fixture.take_join_response("a").generation, fixture.take_join_response("c").generation),
         (2, 2)
@@ -349,7 +359,10 @@ fn restarted_static_leader_skips_assignment() {
     else {
         panic!("it waits")
     };
-    assert_eq!((&*new_client_result.leader, new_client_result.skip_assignment, new_client_result.members.len()), ("b", true, 1));
+    assert_eq!(
+        (&*new_client_result.leader, new_client_result.skip_assignment, new_client_result.members.len()),
+        ("b", true, 1)
+    );
     let Some(GroupResponse::JoinResult(old_client_result)) =
         fixture.send("c", GroupRequest::JoinRequest(static_join("c", false)))
     else {
@@ -451,7 +464,8 @@ impl GroupSimulation {
                                 .filter(|partition| usize::from(*partition) % count == part)
                                 .collect::<Vec<u8>>()
                         };
-                        let member_assignments = (0..).zip(client.members).map(|(part, id)| (id, assignment_for(part).into()));
+                        let member_assignments =
+                            (0..).zip(client.members).map(|(part, id)| (id, assignment_for(part).into()));
                         GroupRequest::Sync {
                             identity: member_identity,
                             generation,
@@ -540,7 +554,9 @@ impl GroupSimulation {
                 GroupResponse::Rejected(ResponseError::RebalanceInProgress) => {
                     (client.generation, client.assignment) = (None, None);
                 }
-                GroupResponse::Rejected(_) => *client = SimulatedClient { request_seq, ..SimulatedClient::default() },
+                GroupResponse::Rejected(_) => {
+                    *client = SimulatedClient { request_seq, ..SimulatedClient::default() }
+                }
             }
         }
     }

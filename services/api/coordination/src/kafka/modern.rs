@@ -129,7 +129,8 @@ impl Member {
 
     /// Whether the member owned the partition in `epoch` and still does.
     fn has_owned_since(&self, partition: &TopicPartition, epoch: i32) -> bool {
-        let since = self.assigned_partitions.get(partition).or_else(|| self.revoking_partitions.get(partition));
+        let since =
+            self.assigned_partitions.get(partition).or_else(|| self.revoking_partitions.get(partition));
         since.is_some_and(|since| *since <= epoch)
     }
 
@@ -142,7 +143,9 @@ impl Member {
 
     /// The member's state without its timers. A heartbeat that leaves this unchanged needs no write.
     pub fn to_stored(&self) -> v1::StoredModernMember {
-        let strings = |topic_name_bytes: &[Arc<str>]| -> Vec<String> { topic_name_bytes.iter().map(ToString::to_string).collect() };
+        let strings = |topic_name_bytes: &[Arc<str>]| -> Vec<String> {
+            topic_name_bytes.iter().map(ToString::to_string).collect()
+        };
         v1::StoredModernMember {
             instance: self.instance.as_deref().map(str::to_owned),
             rack: self.rack.as_deref().map(str::to_owned),
@@ -159,7 +162,11 @@ impl Member {
                 .as_ref()
                 .map(|matched| strings(&matched.topic_names))
                 .unwrap_or_default(),
-            partition_counts: self.partition_counts.iter().map(|(topic, count)| (topic.to_string(), *count)).collect(),
+            partition_counts: self
+                .partition_counts
+                .iter()
+                .map(|(topic, count)| (topic.to_string(), *count))
+                .collect(),
             target: encode_partitions(self.target_assignment.iter().map(|partition| (partition, &0))),
             assigned: encode_partitions(self.assigned_partitions.iter()),
             revoking: encode_partitions(self.revoking_partitions.iter()),
@@ -276,14 +283,17 @@ impl ConsumerGroup {
         let is_new = if is_join { self.admit(&heartbeat, now)? } else { false };
         self.check_heartbeat(&heartbeat)?;
         let has_subscription = heartbeat.topic_names.is_some() || heartbeat.pattern_match.is_some();
-        let needs_full_response =
-            is_join || heartbeat.rebalance_timeout.is_some() && has_subscription && heartbeat.owned_partitions.is_some();
+        let needs_full_response = is_join
+            || heartbeat.rebalance_timeout.is_some()
+                && has_subscription
+                && heartbeat.owned_partitions.is_some();
         let member = self.members.get_mut(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
         let needs_full_response = needs_full_response || heartbeat.epoch != member.epoch;
         let is_same_subscription = member.partition_counts == heartbeat.partition_counts;
         let assignor = heartbeat.assignor.or(member.assignor);
         let has_changed = is_new || !is_same_subscription || assignor != member.assignor;
-        (member.partition_counts, member.assignor, member.last_heartbeat) = (heartbeat.partition_counts, assignor, now);
+        (member.partition_counts, member.assignor, member.last_heartbeat) =
+            (heartbeat.partition_counts, assignor, now);
         (member.client_id, member.host, member.pattern_match) =
             (heartbeat.client_id, heartbeat.host, heartbeat.pattern_match);
         member.rack = heartbeat.rack.or(member.rack.take());
@@ -298,7 +308,8 @@ impl ConsumerGroup {
             member.reported_partitions = owned;
         }
         let is_reconciled = member.is_reconciled() && member.has_acknowledged();
-        let is_waiting = !is_reconciled && member.assigned_partitions.is_empty() && member.revoking_partitions.is_empty();
+        let is_waiting =
+            !is_reconciled && member.assigned_partitions.is_empty() && member.revoking_partitions.is_empty();
         Ok(HeartbeatResponse {
             epoch: member.epoch,
             assignment: (needs_full_response || assignment_changed || !is_reconciled)
@@ -444,8 +455,14 @@ impl ConsumerGroup {
         let static_member_id =
             heartbeat.instance.as_deref().and_then(|instance| self.find_static_member(instance)).cloned();
         let mut is_new = false;
-        if let Some(static_member_id) = static_member_id.filter(|static_member_id| *static_member_id != heartbeat.member) {
-            if self.members.get(&static_member_id).is_some_and(|static_member_id| static_member_id.epoch != STATIC_LEAVE_EPOCH) {
+        if let Some(static_member_id) =
+            static_member_id.filter(|static_member_id| *static_member_id != heartbeat.member)
+        {
+            if self
+                .members
+                .get(&static_member_id)
+                .is_some_and(|static_member_id| static_member_id.epoch != STATIC_LEAVE_EPOCH)
+            {
                 return Err(ResponseError::UnreleasedInstanceId);
             }
             let previous = self.members.remove(&static_member_id);
@@ -507,8 +524,8 @@ impl ConsumerGroup {
         let owned = |owned: &BTreeSet<TopicPartition>| {
             owned.iter().all(|partition| member.assigned_partitions.contains_key(partition))
         };
-        let missed_response =
-            heartbeat.epoch == member.previous_epoch && heartbeat.owned_partitions.as_ref().is_some_and(owned);
+        let missed_response = heartbeat.epoch == member.previous_epoch
+            && heartbeat.owned_partitions.as_ref().is_some_and(owned);
         if heartbeat.epoch == member.epoch || missed_response {
             Ok(())
         } else {
@@ -528,8 +545,10 @@ impl ConsumerGroup {
         let mut members: Vec<(&Arc<str>, &mut Member)> = self.members.iter_mut().collect();
         // Sort by instance id where there is one, so that ranges are stable across restarts.
         members.sort_by_cached_key(|(id, member)| member.instance.clone().unwrap_or_else(|| (*id).clone()));
-        let subscribers =
-            members.iter().map(|(_, member)| Subscriber { topics: &member.partition_counts, previous_assignment: &member.target_assignment });
+        let subscribers = members.iter().map(|(_, member)| Subscriber {
+            topics: &member.partition_counts,
+            previous_assignment: &member.target_assignment,
+        });
         let targets = self.assignor.assign(&subscribers.collect::<Vec<_>>());
         for ((_, member), target) in members.into_iter().zip(targets) {
             member.target_assignment = target;
@@ -539,14 +558,19 @@ impl ConsumerGroup {
     /// Moves a member towards its target assignment. Returns whether its assignment changed.
     fn reconcile(&mut self, id: &Arc<str>, owned: Option<&BTreeSet<TopicPartition>>, now: Instant) -> bool {
         let owns_partition = |member: &Member, candidate: &TopicPartition| {
-            member.assigned_partitions.contains_key(candidate) || member.revoking_partitions.contains_key(candidate)
+            member.assigned_partitions.contains_key(candidate)
+                || member.revoking_partitions.contains_key(candidate)
         };
         let is_free = |candidate: &TopicPartition| {
             !self.members.iter().any(|(other, member)| other != id && owns_partition(member, candidate))
         };
         let Some(member) = self.members.get(id) else { return false };
-        let candidate = member.target_assignment.iter().filter(|candidate| !member.assigned_partitions.contains_key(*candidate));
-        let free_partitions: Vec<TopicPartition> = candidate.filter(|candidate| is_free(candidate)).copied().collect();
+        let candidate = member
+            .target_assignment
+            .iter()
+            .filter(|candidate| !member.assigned_partitions.contains_key(*candidate));
+        let free_partitions: Vec<TopicPartition> =
+            candidate.filter(|candidate| is_free(candidate)).copied().collect();
         let Some(member) = self.members.get_mut(id) else { return false };
         let old_epoch = member.epoch;
         let has_released = |owned: &BTreeSet<TopicPartition>| {
@@ -558,10 +582,14 @@ impl ConsumerGroup {
             (member.epoch, member.revoking_since) = (next_epoch(old_epoch), None);
         }
         let target = &member.target_assignment;
-        let revoked: Vec<_> =
-            member.assigned_partitions.extract_if(.., |topic_partition, _| !target.contains(topic_partition)).collect();
-        let restored: Vec<_> =
-            member.revoking_partitions.extract_if(.., |topic_partition, _| target.contains(topic_partition)).collect();
+        let revoked: Vec<_> = member
+            .assigned_partitions
+            .extract_if(.., |topic_partition, _| !target.contains(topic_partition))
+            .collect();
+        let restored: Vec<_> = member
+            .revoking_partitions
+            .extract_if(.., |topic_partition, _| target.contains(topic_partition))
+            .collect();
         let mut assignment_changed = !revoked.is_empty() || !restored.is_empty();
         member.revoking_partitions.extend(revoked);
         member.assigned_partitions.extend(restored);

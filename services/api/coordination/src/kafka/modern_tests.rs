@@ -54,15 +54,21 @@ fn new_member_gets_partitions_only_after_release() {
     assert_eq!((a.epoch, a.assignment.as_ref().map(BTreeSet::len)), (1, Some(2)), "it is to give up two");
     let (retained, released): (Vec<i32>, Vec<i32>) =
         (0..4).partition(|partition| partition_numbers(&a.assignment).contains(partition));
-    let unreleased = Heartbeat { owned_partitions: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, ONE_TOPIC) };
+    let unreleased =
+        Heartbeat { owned_partitions: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, ONE_TOPIC) };
     assert_eq!(group.handle_heartbeat(unreleased, now).unwrap().epoch, 1);
     assert_eq!(
         partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment),
         Vec::<i32>::new()
     );
     let released_partitions = Vec::from_iter(partitions_of(&released));
-    assert_eq!(group.check_commit("a", 1, &released_partitions, now), Ok(()), "it commits before it gives them up");
-    let release_heartbeat = Heartbeat { owned_partitions: Some(partitions_of(&retained)), ..heartbeat("a", 1, ONE_TOPIC) };
+    assert_eq!(
+        group.check_commit("a", 1, &released_partitions, now),
+        Ok(()),
+        "it commits before it gives them up"
+    );
+    let release_heartbeat =
+        Heartbeat { owned_partitions: Some(partitions_of(&retained)), ..heartbeat("a", 1, ONE_TOPIC) };
     assert_eq!(group.handle_heartbeat(release_heartbeat, now).unwrap().epoch, 2);
     assert_eq!(
         partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment),
@@ -116,10 +122,18 @@ fn failover_at_any_step_changes_no_response() {
     );
     // Send the heartbeat twice, as if the member had missed the first response.
     for _ in 0..2 {
-        assert_eq!(send(Heartbeat { owned_partitions: retained_partitions.clone(), ..heartbeat("a", 1, ONE_TOPIC) }).unwrap().epoch, 2);
+        assert_eq!(
+            send(Heartbeat { owned_partitions: retained_partitions.clone(), ..heartbeat("a", 1, ONE_TOPIC) })
+                .unwrap()
+                .epoch,
+            2
+        );
     }
     assert_eq!(partition_numbers(&send(heartbeat("b", 2, ONE_TOPIC)).unwrap().assignment).len(), 2);
-    assert_eq!(send(Heartbeat { member: "c".into(), ..initial_join }), Err(ResponseError::UnreleasedInstanceId));
+    assert_eq!(
+        send(Heartbeat { member: "c".into(), ..initial_join }),
+        Err(ResponseError::UnreleasedInstanceId)
+    );
 }
 
 #[test]
@@ -168,11 +182,19 @@ fn fences_wrong_epoch_unless_response_was_lost() {
     );
     let enlarged_topic: &[(u128, i32)] = &[(1, 5)];
     assert_eq!(
-        partition_numbers(&group.handle_heartbeat(heartbeat("a", 1, enlarged_topic), now).unwrap().assignment),
+        partition_numbers(
+            &group.handle_heartbeat(heartbeat("a", 1, enlarged_topic), now).unwrap().assignment
+        ),
         [0, 1, 2, 3, 4]
     );
-    assert_eq!(group.handle_heartbeat(heartbeat("a", 1, enlarged_topic), now), Err(ResponseError::FencedMemberEpoch));
-    let retry = Heartbeat { owned_partitions: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, enlarged_topic) };
+    assert_eq!(
+        group.handle_heartbeat(heartbeat("a", 1, enlarged_topic), now),
+        Err(ResponseError::FencedMemberEpoch)
+    );
+    let retry = Heartbeat {
+        owned_partitions: Some(partitions_of(&[0, 1, 2, 3])),
+        ..heartbeat("a", 1, enlarged_topic)
+    };
     let response = group.handle_heartbeat(retry, now).unwrap();
     assert_eq!((response.epoch, partition_numbers(&response.assignment)), (2, vec![0, 1, 2, 3, 4]));
     let ack = Heartbeat { owned_partitions: response.assignment, ..heartbeat("a", 2, enlarged_topic) };
@@ -194,7 +216,10 @@ fn repeats_assignment_until_acknowledged() {
         "a member with partitions may have requests in flight"
     );
     group
-        .handle_heartbeat(Heartbeat { owned_partitions: revoked.assignment, ..heartbeat("a", 1, ONE_TOPIC) }, now)
+        .handle_heartbeat(
+            Heartbeat { owned_partitions: revoked.assignment, ..heartbeat("a", 1, ONE_TOPIC) },
+            now,
+        )
         .unwrap();
 
     // The heartbeat times out at the client. Its epoch is unchanged, so its next heartbeat is an ordinary one.
@@ -204,7 +229,10 @@ fn repeats_assignment_until_acknowledged() {
     assert_eq!(group.state(), "Reconciling");
 
     let acknowledged = group
-        .handle_heartbeat(Heartbeat { owned_partitions: lost_response.assignment, ..heartbeat("b", 2, ONE_TOPIC) }, now)
+        .handle_heartbeat(
+            Heartbeat { owned_partitions: lost_response.assignment, ..heartbeat("b", 2, ONE_TOPIC) },
+            now,
+        )
         .unwrap();
     assert_eq!((acknowledged.assignment, group.state()), (None, "Stable"));
 }
@@ -283,7 +311,14 @@ impl GroupSimulation {
     fn new() -> Self {
         let clients = vec![SimulatedClient::default(); 4];
         let (now, ownership_history) = (Instant::now(), BTreeSet::new());
-        Self { group: ConsumerGroup::new(0), clients, now, last_member_id: 0, partitions: 4, ownership_history }
+        Self {
+            group: ConsumerGroup::new(0),
+            clients,
+            now,
+            last_member_id: 0,
+            partitions: 4,
+            ownership_history,
+        }
     }
 
     fn heartbeat(&mut self, index: usize, is_lost: bool) {
@@ -303,15 +338,20 @@ impl GroupSimulation {
             owned_partitions: (is_full || client.ownership_changed).then(|| client.owned_partitions.clone()),
             ..heartbeat(&client.id, client.epoch, subscribed)
         };
-        let disclaimed: Vec<_> =
-            request.owned_partitions.iter().flat_map(|owned| client.assigned_partitions.difference(owned)).copied().collect();
+        let disclaimed: Vec<_> = request
+            .owned_partitions
+            .iter()
+            .flat_map(|owned| client.assigned_partitions.difference(owned))
+            .copied()
+            .collect();
         let response = self.group.handle_heartbeat(request, self.now);
         client.needs_full_heartbeat = is_lost;
         match response {
             _ if is_lost => client.reported_unowned.extend(disclaimed),
             Ok(response) => {
                 (client.epoch, client.ownership_changed) = (response.epoch, false);
-                client.assigned_partitions = response.assignment.unwrap_or_else(|| std::mem::take(&mut client.assigned_partitions));
+                client.assigned_partitions =
+                    response.assignment.unwrap_or_else(|| std::mem::take(&mut client.assigned_partitions));
                 client.reported_unowned.clear();
                 client.acquired_late.retain(|late| !client.assigned_partitions.contains(late));
             }
@@ -331,12 +371,13 @@ impl GroupSimulation {
             client.owned_partitions.extend(&client.assigned_partitions);
         }
         client.ownership_changed |= client.owned_partitions != previous;
-        client
-            .acquired_late
-            .extend(client.owned_partitions.difference(&previous).filter(|new| client.reported_unowned.contains(new)));
+        client.acquired_late.extend(
+            client.owned_partitions.difference(&previous).filter(|new| client.reported_unowned.contains(new)),
+        );
         client.acquired_late.retain(|late| client.owned_partitions.contains(late));
-        self.ownership_history
-            .extend(client.owned_partitions.iter().map(|partition| (client.id.clone(), client.epoch, *partition)));
+        self.ownership_history.extend(
+            client.owned_partitions.iter().map(|partition| (client.id.clone(), client.epoch, *partition)),
+        );
     }
 
     fn apply(&mut self, action: Action) {
@@ -423,11 +464,13 @@ fn member_that_acquires_partition_late_cannot_commit_and_is_fenced() {
         sim.check_invariants();
     }
     let (late, next_owner) = (sim.clients[1].clone(), sim.clients[3].clone());
-    let shared_partitions: Vec<_> = late.owned_partitions.intersection(&next_owner.owned_partitions).copied().collect();
+    let shared_partitions: Vec<_> =
+        late.owned_partitions.intersection(&next_owner.owned_partitions).copied().collect();
     assert!(!shared_partitions.is_empty(), "{late:?} {next_owner:?}");
     for partition in &shared_partitions {
-        let mut commit =
-            |client: &SimulatedClient| sim.group.check_commit(&client.id, client.epoch, &[*partition], sim.now);
+        let mut commit = |client: &SimulatedClient| {
+            sim.group.check_commit(&client.id, client.epoch, &[*partition], sim.now)
+        };
         assert_eq!((commit(&late), commit(&next_owner)), (Err(ResponseError::StaleMemberEpoch), Ok(())));
     }
 

@@ -70,7 +70,9 @@ mod tests {
     #[test]
     fn stale_writer_cannot_replace_the_row() {
         let [first, second] = ["a", "b"].map(|leader| build_membership(groups(leader)).unwrap());
-        let write = |current, expected, new| compare_and_swap(membership_key(TenantId(1), "app"), current, expected, new);
+        let write = |current, expected, new| {
+            compare_and_swap(membership_key(TenantId(1), "app"), current, expected, new)
+        };
         let row = write(0, 0, &first).unwrap();
         assert_eq!(decode_membership(Some(&row)), first);
         assert_eq!(write(first.version, 0, &first), Some(row), "a retry succeeds");
@@ -80,7 +82,10 @@ mod tests {
 
     #[test]
     fn row_survives_compaction_until_the_last_member_leaves() {
-        let write = |groups| compare_and_swap(membership_key(TenantId(1), "app"), 0, 0, &build_membership(groups).unwrap()).unwrap();
+        let write = |groups| {
+            compare_and_swap(membership_key(TenantId(1), "app"), 0, 0, &build_membership(groups).unwrap())
+                .unwrap()
+        };
         assert!(CompactionPlan::default().retains(&write(groups("a"))));
         let deleted = write(Vec::new());
         assert!(!CompactionPlan::default().retains(&deleted));

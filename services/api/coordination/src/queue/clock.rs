@@ -63,7 +63,10 @@ mod tests {
         assert_eq!(clock.to_instant(Tick(0)), None);
         clock.update(Now { instant: start, time: Timestamp(1_000_000) });
         let deadline = clock.to_tick(at(5_001));
-        assert_eq!((clock.to_instant(deadline), clock.wall_time(deadline)), (Some(at(6_000)), Timestamp(1_000_006)));
+        assert_eq!(
+            (clock.to_instant(deadline), clock.wall_time(deadline)),
+            (Some(at(6_000)), Timestamp(1_000_006))
+        );
         clock.update(Now { instant: at(5_999), time: Timestamp(500_000) });
         assert!(clock.now() < deadline);
         assert_eq!(clock.wall_time(deadline), Timestamp(500_001), "that clock was set back");

@@ -23,10 +23,9 @@ impl Queue {
                 // confirms that.
                 let settled_placeholder =
                     |position, lease_id| FailedJob { position, lease_id, tries: 0, reason: String::new() };
-                let batch_jobs = batch
-                    .letters
-                    .iter()
-                    .map(|entry| still_failed_job(entry).unwrap_or_else(|| settled_placeholder(entry.0, entry.1)));
+                let batch_jobs = batch.letters.iter().map(|entry| {
+                    still_failed_job(entry).unwrap_or_else(|| settled_placeholder(entry.0, entry.1))
+                });
                 return Some((batch_jobs.collect(), Some(batch.clone())));
             }
         }

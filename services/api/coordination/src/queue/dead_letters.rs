@@ -99,7 +99,11 @@ impl DeadLetterStream {
         if self.replays.len() >= MAX_REPLAYS {
             self.replays.remove(0);
         }
-        self.replays.push(Replay { letters_end: self.end_cursor.clone(), replay_start: start.clone(), replay_end: None });
+        self.replays.push(Replay {
+            letters_end: self.end_cursor.clone(),
+            replay_start: start.clone(),
+            replay_end: None,
+        });
         self.needs_recount = true;
     }
 
@@ -164,7 +168,8 @@ impl DeadLetters {
     /// dead letters, or else the one with the lowest stream id.
     pub fn stream_mut(&mut self, stream: StreamId) -> &mut DeadLetterStream {
         if self.streams.len() >= MAX_DEAD_LETTER_STREAMS && !self.streams.contains_key(&stream) {
-            let empty_stream = self.streams.iter().find(|(_, record)| record.count == 0).map(|(stream, _)| *stream);
+            let empty_stream =
+                self.streams.iter().find(|(_, record)| record.count == 0).map(|(stream, _)| *stream);
             if let Some(evicted) = empty_stream.or_else(|| self.streams.keys().next().copied()) {
                 self.streams.remove(&evicted);
             }
@@ -260,7 +265,10 @@ mod tests {
         for index in 0..=MAX_REDRIVE_CALLS as u8 {
             letters.call_mut(&id(index)).result.redriven = u32::from(index) + 1;
         }
-        assert_eq!((letters.call_mut(&id(1)).result.redriven, letters.redrive_calls.len()), (2, MAX_REDRIVE_CALLS));
+        assert_eq!(
+            (letters.call_mut(&id(1)).result.redriven, letters.redrive_calls.len()),
+            (2, MAX_REDRIVE_CALLS)
+        );
         assert_eq!(letters.call_mut(&id(0)).result, RedriveResult::default(), "it was long ago");
     }
 

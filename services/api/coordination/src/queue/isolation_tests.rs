@@ -60,10 +60,15 @@ fn repeats_shared_last_try_in_isolation() {
     queue.set_settings(Settings { max_tries: 2, ..settings(false) });
     feed_events(&mut queue, 0, 0, &[""; 2]);
     let failed_lease = lease_events(&mut queue, 1, time_at(start, 0)).remove(0);
-    queue.settle(failed_lease.position, failed_lease.lease_id, retry(Some(0), false), time_at(start, 0)).unwrap();
+    queue
+        .settle(failed_lease.position, failed_lease.lease_id, retry(Some(0), false), time_at(start, 0))
+        .unwrap();
     assert_eq!(lease_events(&mut queue, 2, time_at(start, 0)).len(), 2);
     let isolated_leases = lease_events(&mut queue, 2, time_at(start, 10_000));
-    assert_eq!((positions(&isolated_leases), isolated_leases[0].tries, queue.has_failed_jobs()), (vec![(0, 0)], 2, false));
+    assert_eq!(
+        (positions(&isolated_leases), isolated_leases[0].tries, queue.has_failed_jobs()),
+        (vec![(0, 0)], 2, false)
+    );
 }
 
 #[test]

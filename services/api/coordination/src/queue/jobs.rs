@@ -302,7 +302,11 @@ impl JobTable {
                 self.counts.leased += 1;
                 let load = self.workers.entry(worker).or_default();
                 let leases = load.leases + 1;
-                *load = WorkerLoad { leases, peak_leases: load.peak_leases.max(leases), last_seen: self.clock.now() };
+                *load = WorkerLoad {
+                    leases,
+                    peak_leases: load.peak_leases.max(leases),
+                    last_seen: self.clock.now(),
+                };
             }
             JobState::Delayed { until } => {
                 self.timers.insert((until, slot));
@@ -347,9 +351,17 @@ impl JobTable {
     }
 
     /// Iterates over a lane's jobs with offsets in `start_offset..end_offset`.
-    pub fn range(&self, lane: Lane, start_offset: Offset, end_offset: Offset) -> impl Iterator<Item = (Offset, Job)> {
-        let slots =
-            self.slots.get(&lane).into_iter().flat_map(move |slots| slots.range(start_offset..end_offset.max(start_offset)));
+    pub fn range(
+        &self,
+        lane: Lane,
+        start_offset: Offset,
+        end_offset: Offset,
+    ) -> impl Iterator<Item = (Offset, Job)> {
+        let slots = self
+            .slots
+            .get(&lane)
+            .into_iter()
+            .flat_map(move |slots| slots.range(start_offset..end_offset.max(start_offset)));
         slots.filter_map(move |(offset, slot)| Some((*offset, self.entry(*slot)?.job)))
     }
 

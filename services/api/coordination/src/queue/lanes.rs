@@ -93,11 +93,13 @@ impl LaneDemand {
 
     /// Like [`LaneDemand::is_requested`], for any lane of an origin. Kafka clients see each origin as a topic.
     pub fn is_origin_requested(&self, origin: Origin) -> bool {
-        self.all_lanes_round.max(self.last_round_by_origin.get(&origin).copied().unwrap_or(0)) + 1 >= self.poll_round
+        self.all_lanes_round.max(self.last_round_by_origin.get(&origin).copied().unwrap_or(0)) + 1
+            >= self.poll_round
     }
 
     /// Whether a worker has requested the lane in the current or the previous polling round.
     pub fn is_requested(&self, lane: Lane) -> bool {
-        self.all_lanes_round.max(self.last_round_by_lane.get(&lane).copied().unwrap_or(0)) + 1 >= self.poll_round
+        self.all_lanes_round.max(self.last_round_by_lane.get(&lane).copied().unwrap_or(0)) + 1
+            >= self.poll_round
     }
 }

@@ -31,7 +31,9 @@ impl Losses {
         self.count += end_offset - start_offset;
         let index = self.ranges.partition_point(|(_, end)| *end < start_offset);
         match self.ranges.get_mut(index) {
-            Some(range) if range.0 <= end_offset => *range = (range.0.min(start_offset), range.1.max(end_offset)),
+            Some(range) if range.0 <= end_offset => {
+                *range = (range.0.min(start_offset), range.1.max(end_offset))
+            }
             _ => self.ranges.insert(index, (start_offset, end_offset)),
         }
         if self.ranges.len() > MAX_LOSS_RANGES {
@@ -41,7 +43,10 @@ impl Losses {
     }
 
     pub fn find(&self, offset: u64) -> Option<Loss> {
-        let index = self.ranges.iter().position(|(start_offset, end_offset)| (*start_offset..*end_offset).contains(&offset))?;
+        let index = self
+            .ranges
+            .iter()
+            .position(|(start_offset, end_offset)| (*start_offset..*end_offset).contains(&offset))?;
         Some(if index == 0 && self.is_first_range_merged { Loss::Possible } else { Loss::Certain })
     }
 
@@ -53,13 +58,23 @@ impl Losses {
     pub fn to_stored(&self) -> Option<v1::StoredLosses> {
         (self.count > 0).then(|| v1::StoredLosses {
             count: self.count,
-            ranges: self.ranges.iter().flat_map(|(start_offset, end_offset)| [*start_offset, *end_offset]).collect(),
+            ranges: self
+                .ranges
+                .iter()
+                .flat_map(|(start_offset, end_offset)| [*start_offset, *end_offset])
+                .collect(),
             merged: self.is_first_range_merged,
         })
     }
 
     pub fn from_stored(stored: &v1::StoredLosses) -> Self {
-        let ranges = stored.ranges.as_chunks::<2>().0.iter().map(|[start_offset, end_offset]| (*start_offset, *end_offset)).collect();
+        let ranges = stored
+            .ranges
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .map(|[start_offset, end_offset]| (*start_offset, *end_offset))
+            .collect();
         Self { count: stored.count, ranges, is_first_range_merged: stored.merged }
     }
 }

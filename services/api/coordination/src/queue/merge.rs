@@ -20,10 +20,16 @@ impl Queue {
     /// Records the end offsets of the lanes, and whether partitions were ever added. Call it before
     /// [`Queue::on_events`], with ends that were looked up after the arriving events were stored, so that they include
     /// every earlier event.
-    pub fn set_end_offsets(&mut self, ends: impl IntoIterator<Item = (Lane, Offset)>, has_added_partitions: bool) {
+    pub fn set_end_offsets(
+        &mut self,
+        ends: impl IntoIterator<Item = (Lane, Offset)>,
+        has_added_partitions: bool,
+    ) {
         self.has_added_partitions = has_added_partitions;
         for (lane, end) in ends {
-            self.update_lane(lane, |lane_state| lane_state.known_end_offset = lane_state.known_end_offset.max(end));
+            self.update_lane(lane, |lane_state| {
+                lane_state.known_end_offset = lane_state.known_end_offset.max(end)
+            });
         }
     }
 
@@ -38,7 +44,9 @@ impl Queue {
         loop {
             let (hlc, lane) =
                 *self.pending_lanes.range::<(Hlc, Lane), _>((lower_bound, Bound::Unbounded)).next()?;
-            if !stalled_partitions.contains(&lane.partition) && self.lane_demand.is_origin_requested(lane.origin) {
+            if !stalled_partitions.contains(&lane.partition)
+                && self.lane_demand.is_origin_requested(lane.origin)
+            {
                 if !self.buffered_lanes.contains(&lane) && !self.stalled_lanes.contains_key(&lane) {
                     // This lane may hold the earliest event, so wait until it has been read.
                     return None;
@@ -60,10 +68,11 @@ impl Queue {
         if !self.settings.ordered_by_key {
             return (!std::mem::take(&mut self.paused_lanes).is_empty()).then_some(ReadAction::Restart);
         }
-        let (mut stalled_partitions, mut blocked_lanes, mut runnable_lanes) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let (mut stalled_partitions, mut blocked_lanes, mut runnable_lanes) =
+            (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for &(_, lane) in &self.pending_lanes {
-            let is_held_back =
-                stalled_partitions.contains(&lane.partition) || self.has_added_partitions && !stalled_partitions.is_empty();
+            let is_held_back = stalled_partitions.contains(&lane.partition)
+                || self.has_added_partitions && !stalled_partitions.is_empty();
             if !self.lane_demand.is_origin_requested(lane.origin) {
                 blocked_lanes.insert(lane);
             } else if is_held_back
@@ -78,7 +87,8 @@ impl Queue {
         }
         let awaited_lane = runnable_lanes.first().copied().filter(|lane| !self.buffered_lanes.contains(lane));
         let needs_space = awaited_lane.is_some() || !blocked_lanes.is_disjoint(&self.buffered_lanes);
-        let mut has_changed = needs_space && self.is_buffer_full() && self.evict_latest_events(&blocked_lanes);
+        let mut has_changed =
+            needs_space && self.is_buffer_full() && self.evict_latest_events(&blocked_lanes);
         if awaited_lane.is_some_and(|lane| self.paused_lanes.contains_key(&lane)) {
             self.resume_paused_lanes(&runnable_lanes);
             has_changed = true;
@@ -109,7 +119,8 @@ impl Queue {
             };
             let keep_count = lane_state.buffer.partition_point(is_retained);
             let Some(first_evicted) = lane_state.buffer.get(keep_count) else { continue };
-            let batch = lane_state.buffer.range(keep_count..).take_while(|content| content.hlc == first_evicted.hlc);
+            let batch =
+                lane_state.buffer.range(keep_count..).take_while(|content| content.hlc == first_evicted.hlc);
             has_paused |= self.paused_lanes.insert(lane, batch.map(EventContent::bytes).sum()).is_none();
             self.rewind(lane, keep_count);
         }

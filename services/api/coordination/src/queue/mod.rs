@@ -387,7 +387,8 @@ impl Queue {
         if lane_state.progress.is_dirty() {
             self.dirty_lanes.insert(lane);
         }
-        let unread_hlc = (lane_state.next_read_offset < lane_state.known_end_offset).then_some(lane_state.unread_since);
+        let unread_hlc =
+            (lane_state.next_read_offset < lane_state.known_end_offset).then_some(lane_state.unread_since);
         let pending_hlc = lane_state.buffer.front().map(|first_event| first_event.hlc).or(unread_hlc);
         let previous_hlc = std::mem::replace(&mut lane_state.pending_hlc, pending_hlc);
         if previous_hlc != pending_hlc {
@@ -405,7 +406,8 @@ impl Queue {
         lane_state.buffer.shrink_to_fit();
         if let Some(first_event) = dropped.front() {
             lane_state.known_end_offset = lane_state.known_end_offset.max(lane_state.next_read_offset);
-            (lane_state.next_read_offset, lane_state.unread_since) = (Offset(first_event.event.offset), first_event.hlc);
+            (lane_state.next_read_offset, lane_state.unread_since) =
+                (Offset(first_event.event.offset), first_event.hlc);
         }
         self.buffer_usage.events -= dropped.len();
         self.buffer_usage.bytes -= dropped.iter().map(EventContent::bytes).sum::<usize>();
@@ -425,8 +427,11 @@ impl Queue {
     /// Returns the queue's estimated memory use in bytes.
     pub fn memory_bytes(&self) -> usize {
         let arrival_span_bytes = if self.settings.delivery_delay.is_zero() { 0 } else { MAX_SPANS_BYTES };
-        let index_bytes = self.jobs.memory_bytes() + self.key_order.memory_bytes() + self.lanes.len() * (LANE_OVERHEAD_BYTES + arrival_span_bytes);
-        let event_bytes = self.buffer_usage.bytes + self.blocked_events.len() * BLOCKED_ENTRY_BYTES + self.blocked_bytes;
+        let index_bytes = self.jobs.memory_bytes()
+            + self.key_order.memory_bytes()
+            + self.lanes.len() * (LANE_OVERHEAD_BYTES + arrival_span_bytes);
+        let event_bytes =
+            self.buffer_usage.bytes + self.blocked_events.len() * BLOCKED_ENTRY_BYTES + self.blocked_bytes;
         index_bytes + event_bytes + self.settled_bytes + self.redriven_from.len() * REDRIVEN_ENTRY_BYTES
     }
 
@@ -435,7 +440,11 @@ impl Queue {
         let mut cursor = self.start.clone();
         for (lane, lane_state) in &self.lanes {
             // Start a paused lane at its end, because events read from it would be discarded.
-            let next = if self.paused_lanes.contains_key(lane) { lane_state.known_end_offset } else { lane_state.next_read_offset };
+            let next = if self.paused_lanes.contains_key(lane) {
+                lane_state.known_end_offset
+            } else {
+                lane_state.next_read_offset
+            };
             cursor.set(lane.origin, lane.partition, next);
         }
         cursor
@@ -448,7 +457,8 @@ impl Queue {
             **since + self.settings.delivery_delay <= now.instant + PREFETCH_LEAD_TIME
                 && self.lane_demand.is_requested(**lane)
                 && self.blocked_events.len() < MAX_BLOCKED_EVENTS / 2
-                && lane_state.is_none_or(|lane_state| lane_state.progress.is_in_window(lane_state.next_read_offset))
+                && lane_state
+                    .is_none_or(|lane_state| lane_state.progress.is_in_window(lane_state.next_read_offset))
         };
         let resumable: Vec<Lane> =
             self.stalled_lanes.iter().filter(can_resume).map(|(lane, _)| *lane).collect();
@@ -527,8 +537,10 @@ impl Queue {
         // Consecutive terms never share a lease id, even if the clock goes back.
         self.last_lease_id = Hlc(self.last_lease_id | (LEASE_TERM_MODULUS - 1)).tick(now.time).0
             | (self.term % LEASE_TERM_MODULUS);
-        let (lease_id, expires_at) =
-            (self.last_lease_id, now.instant + request.lease_duration.unwrap_or(self.settings.lease_duration));
+        let (lease_id, expires_at) = (
+            self.last_lease_id,
+            now.instant + request.lease_duration.unwrap_or(self.settings.lease_duration),
+        );
         if self.jobs.get(&position).is_none() {
             self.jobs.add(position, Job::new(key));
         }
@@ -563,7 +575,8 @@ impl Queue {
     }
 
     fn is_first_for_key(&self, position: EventPosition, key: Option<KeyHash>) -> bool {
-        !self.settings.ordered_by_key || key.is_none_or(|key| self.key_order.active_event(key) == Some(position))
+        !self.settings.ordered_by_key
+            || key.is_none_or(|key| self.key_order.active_event(key) == Some(position))
     }
 
     /// Returns the next untried event, taking the lanes in turn. Sets `next_at` to the time at which a delayed event is
@@ -579,7 +592,8 @@ impl Queue {
         }
         for _ in 0..self.buffered_lanes.len() {
             let later_lanes = (Bound::Excluded(self.last_served_lane), Bound::Unbounded);
-            let lane = *self.buffered_lanes.range(later_lanes).next().or_else(|| self.buffered_lanes.first())?;
+            let lane =
+                *self.buffered_lanes.range(later_lanes).next().or_else(|| self.buffered_lanes.first())?;
             self.last_served_lane = lane;
             if lanes.matches(lane)
                 && let Admission::Ready(untried) = self.admit(lane, now, next_at)
@@ -598,7 +612,8 @@ impl Queue {
         if !lane_state.progress.is_in_window(position.offset) {
             return Admission::Stalled;
         }
-        let due_at = lane_state.arrivals.waiting_since(position.offset, first_event.hlc, now) + self.settings.delivery_delay;
+        let due_at = lane_state.arrivals.waiting_since(position.offset, first_event.hlc, now)
+            + self.settings.delivery_delay;
         if due_at > now.instant {
             *next_at = Some(next_at.map_or(due_at, |earliest| earliest.min(due_at)));
             return Admission::Stalled;

@@ -87,7 +87,9 @@ impl LaneProgress {
 
     fn is_set(&self, offset: u64) -> bool {
         let bit = (offset % EVENTS_PER_CHUNK) as usize;
-        self.chunks.get(&(offset / EVENTS_PER_CHUNK)).is_some_and(|bits| bits[bit / 64] >> (bit % 64) & 1 == 1)
+        self.chunks
+            .get(&(offset / EVENTS_PER_CHUNK))
+            .is_some_and(|bits| bits[bit / 64] >> (bit % 64) & 1 == 1)
     }
 
     fn skipped_range_at(&self, offset: u64) -> Option<SkippedRange> {
@@ -150,7 +152,8 @@ impl LaneProgress {
                 offset = skipped.end_offset;
                 continue;
             }
-            let limit = self.skipped_ranges.range(offset..).next().map_or(next.0, |(first, _)| next.0.min(*first));
+            let limit =
+                self.skipped_ranges.range(offset..).next().map_or(next.0, |(first, _)| next.0.min(*first));
             let end = match self.chunks.range(offset / EVENTS_PER_CHUNK..).next() {
                 Some((chunk, _)) => (chunk * EVENTS_PER_CHUNK).max(offset + 1).min(limit),
                 None => limit,
@@ -194,7 +197,9 @@ impl LaneProgress {
 
     /// Returns the estimated memory use in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.chunks.len() * CHUNK_BYTES + self.skipped_ranges.len() * SKIPPED_RANGE_BYTES + self.losses.memory_bytes()
+        self.chunks.len() * CHUNK_BYTES
+            + self.skipped_ranges.len() * SKIPPED_RANGE_BYTES
+            + self.losses.memory_bytes()
     }
 
     /// Whether [`LaneProgress::take_dirty_chunks`] has anything to return.
@@ -283,7 +288,10 @@ mod tests {
         assert_eq!((progress.floor(), progress.settled_count_from(Offset::ZERO)), (Offset(13), 1));
         assert!(progress.is_settled(Offset(14)) && !progress.is_settled(Offset(13)));
         let fully_settled = progress_with(0, (1..3 * EVENTS_PER_CHUNK).chain([0]));
-        assert_eq!((fully_settled.floor(), fully_settled.settled_count_from(Offset::ZERO)), (Offset(3 * EVENTS_PER_CHUNK), 0));
+        assert_eq!(
+            (fully_settled.floor(), fully_settled.settled_count_from(Offset::ZERO)),
+            (Offset(3 * EVENTS_PER_CHUNK), 0)
+        );
         assert!(fully_settled.chunks.is_empty(), "what is behind the floor takes no memory");
     }
 

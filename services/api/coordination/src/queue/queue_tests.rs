@@ -106,7 +106,8 @@ fn dead_letter(queue: &mut Queue, stream: StreamId, end: u64) {
     let (failed_jobs, None) = queue.pending_dead_letters(10).unwrap() else {
         panic!("the failed jobs must not be in a batch yet")
     };
-    let letters = failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
+    let letters =
+        failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
     let batch = DeadLetterBatch { stream, producer: ProducerId(5), sequence: Sequence::ZERO, letters };
     queue.set_dead_letter_batch(Some(batch.clone()));
     queue.on_dead_letters_stored(&batch, (Lane { stream, ..lane(0) }, Offset(end)));
@@ -165,13 +166,25 @@ fn expired_lease_goes_to_next_worker() {
     let second_leases = lease_events(&mut queue, 2, time_at(start, 10_000));
     assert_eq!((positions(&second_leases), second_leases[0].tries), (vec![(0, 0)], 2));
     let late = time_at(start, 10_001);
-    assert_eq!(queue.settle(first_leases[0].position, first_leases[0].lease_id, Outcome::Done, late), Err(LeaseLost));
-    assert_eq!(queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, late), Ok(()));
-    assert_eq!(queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, late), Err(LeaseLost));
+    assert_eq!(
+        queue.settle(first_leases[0].position, first_leases[0].lease_id, Outcome::Done, late),
+        Err(LeaseLost)
+    );
+    assert_eq!(
+        queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, late),
+        Ok(())
+    );
+    assert_eq!(
+        queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, late),
+        Err(LeaseLost)
+    );
     assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(1));
     // This lease has expired too, but the event was not leased again, so the late result is accepted.
     let much_later = time_at(start, 80_000);
-    assert_eq!(queue.settle(first_leases[1].position, first_leases[1].lease_id, Outcome::Done, much_later), Ok(()));
+    assert_eq!(
+        queue.settle(first_leases[1].position, first_leases[1].lease_id, Outcome::Done, much_later),
+        Ok(())
+    );
     assert!(lease_events(&mut queue, 2, much_later).is_empty() && queue.is_idle());
 }
 
@@ -205,7 +218,9 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     for tries in 1..=3 {
         let leased = lease_events(&mut queue, 1, time_at(start, time));
         assert_eq!((positions(&leased), leased[0].tries), (vec![(0, 0)], tries));
-        queue.settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), time_at(start, time)).unwrap();
+        queue
+            .settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), time_at(start, time))
+            .unwrap();
         time += 5;
     }
     let rejected = lease_events(&mut queue, 2, time_at(start, time));
@@ -217,9 +232,11 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     let (failed_jobs, None) = queue.pending_dead_letters(10).unwrap() else {
         panic!("the failed jobs must not be in a batch yet")
     };
-    let failures: Vec<_> = failed_jobs.iter().map(|failed_jobs| (failed_jobs.tries, failed_jobs.reason.as_str())).collect();
+    let failures: Vec<_> =
+        failed_jobs.iter().map(|failed_jobs| (failed_jobs.tries, failed_jobs.reason.as_str())).collect();
     assert_eq!(failures, [(3, "busy"), (1, "no such customer")]);
-    let letters = failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
+    let letters =
+        failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
     let batch = DeadLetterBatch {
         stream: DEAD_LETTER_STREAM,
         producer: ProducerId(5),
@@ -244,9 +261,16 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     let (first_call_id, second_call_id) = (Bytes::from("one"), Bytes::from("other"));
     assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &first_call_id), Some(RedriveStep::Done));
     assert_eq!(queue.finish_redrive(&first_call_id), RedriveResult { redriven: 1, already_deleted: 0 });
-    assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &second_call_id), None, "no letter is driven twice");
-    let remaining_batch =
-        RedriveBatch { start_offset: Offset(2), letters: batch_to_redrive.letters[2..].to_vec(), ..batch_to_redrive };
+    assert_eq!(
+        queue.redrive(batch_to_redrive.clone(), 1, &second_call_id),
+        None,
+        "no letter is driven twice"
+    );
+    let remaining_batch = RedriveBatch {
+        start_offset: Offset(2),
+        letters: batch_to_redrive.letters[2..].to_vec(),
+        ..batch_to_redrive
+    };
     assert_eq!(queue.redrive(remaining_batch, 9, &second_call_id), Some(RedriveStep::Continue));
     assert_eq!(
         (queue.finish_redrive(&second_call_id), queue.dead_letter_count()),
@@ -272,7 +296,11 @@ fn redrive_stops_at_unconfirmed_dead_letter() {
         queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 0))]), 9, &call),
         Some(RedriveStep::Continue)
     );
-    assert_eq!(queue.finish_redrive(&call), RedriveResult { redriven: 1, already_deleted: 0 }, "of all its parts");
+    assert_eq!(
+        queue.finish_redrive(&call),
+        RedriveResult { redriven: 1, already_deleted: 0 },
+        "of all its parts"
+    );
     assert_eq!(positions(&lease_events(&mut queue, 9, now)), [(0, 0)]);
 }
 
@@ -312,8 +340,9 @@ fn dead_count_excludes_expired_letters() {
         lease_and_reject(&mut queue, now);
         dead_letter(&mut queue, DEAD_LETTER_STREAM, end);
     }
-    let start_at =
-        |first_offset: u64| BTreeMap::from([(Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(first_offset))]);
+    let start_at = |first_offset: u64| {
+        BTreeMap::from([(Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(first_offset))])
+    };
     queue.set_dead_letters_start(DEAD_LETTER_STREAM, &start_at(1));
     assert_eq!((queue.dead_letter_count(), counts(&queue).dead), (2, 2));
     assert_eq!(
@@ -385,7 +414,12 @@ fn full_queue_still_retries_existing_jobs() {
 
     // The key's next event is unblocked, but the job table is full.
     queue
-        .settle(first_leases[0].position, first_leases[0].lease_id, Outcome::Reject("never".into()), time_at(start, 0))
+        .settle(
+            first_leases[0].position,
+            first_leases[0].lease_id,
+            Outcome::Reject("never".into()),
+            time_at(start, 0),
+        )
         .unwrap();
     assert!(lease_events(&mut queue, 9, time_at(start, 0)).is_empty());
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 1);
@@ -449,8 +483,9 @@ fn delay_is_unaffected_by_clock_skew() {
     // The origin region's clock is or was ahead, so its HLC times stand still.
     feed_events_at(&mut queue, 0, 1, hour_ms, time_at(start, 0));
     feed_events_at(&mut queue, 1, 1, hour_ms, time_at(start, 1_000));
-    let until =
-        |queue: &Queue, offset, now| queue.delayed_until(position(0, offset), Hlc::at(Timestamp(hour_ms)), now);
+    let until = |queue: &Queue, offset, now| {
+        queue.delayed_until(position(0, offset), Hlc::at(Timestamp(hour_ms)), now)
+    };
     assert_eq!(until(&queue, 0, time_at(start, 2_000)), Some(Timestamp(5_000)));
     assert_eq!(
         queue.lease_events(&lease_request("w", 9), time_at(start, 4_999)),
@@ -460,7 +495,10 @@ fn delay_is_unaffected_by_clock_skew() {
     assert_eq!(positions(&lease_events(&mut queue, 9, time_at(start, 5_000))), [(0, 0)]);
     // Now the coordinator's own clock jumps ahead as well.
     let later = |millis| Now { time: Timestamp(9 * hour_ms), ..time_at(start, millis) };
-    assert_eq!(queue.lease_events(&lease_request("w", 9), later(5_999)).1, Some(time_at(start, 6_000).instant));
+    assert_eq!(
+        queue.lease_events(&lease_request("w", 9), later(5_999)).1,
+        Some(time_at(start, 6_000).instant)
+    );
     assert_eq!(positions(&lease_events(&mut queue, 9, later(6_000))), [(0, 1)]);
 }
 
@@ -503,7 +541,9 @@ fn caps_restored_retry_delay_at_15_minutes() {
     feed_events(&mut queue, 0, 0, &[""]);
     let hour_ms = 3_600_000;
     let leased = lease_events(&mut queue, 1, time_at(start, hour_ms));
-    queue.settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), time_at(start, hour_ms)).unwrap();
+    queue
+        .settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), time_at(start, hour_ms))
+        .unwrap();
     let rows = queue.take_rows(&queue_id());
     // The next coordinator's clock is an hour behind.
     let mut restored_queue = restore_from_rows(&queue, &rows, time_at(start, 0));
@@ -537,7 +577,11 @@ fn stalled_lane_does_not_block_others() {
     assert_eq!(positions(&lease_events(&mut queue, 9, now)), [(1, 0)]);
     queue.settle(oldest_lease[0].position, oldest_lease[0].lease_id, Outcome::Done, now).unwrap();
     assert_eq!(queue.read_action(now), ReadAction::Restart);
-    assert_eq!(queue.read_cursor().next(lane(0).origin, Partition(0)), Offset(max_offsets_ahead), "nothing was lost");
+    assert_eq!(
+        queue.read_cursor().next(lane(0).origin, Partition(0)),
+        Offset(max_offsets_ahead),
+        "nothing was lost"
+    );
     assert_eq!(queue.read_action(now), ReadAction::Continue);
 }
 
@@ -684,7 +728,8 @@ impl Simulation {
                 }
             }
             self.issued_leases.push((position, lease_id));
-            self.active_leases.insert(position, ActiveLease { lease_id, expires_at_ms: self.time_ms + 10_000 });
+            self.active_leases
+                .insert(position, ActiveLease { lease_id, expires_at_ms: self.time_ms + 10_000 });
         }
     }
 
@@ -763,8 +808,10 @@ impl Simulation {
             let key = key_hash(event(0, self.key(position)).key.as_ref());
             Some(RedriveEntry { position, key, is_lost: false })
         };
-        let letters =
-            (start_offset.0 + 1..).map(Offset).zip(self.pending_letters().into_iter().map(redriven)).collect();
+        let letters = (start_offset.0 + 1..)
+            .map(Offset)
+            .zip(self.pending_letters().into_iter().map(redriven))
+            .collect();
         let call = Bytes::from(format!("{} {start_offset}", self.time_ms));
         assert!(self.queue.redrive(RedriveBatch { lane, start_offset, letters }, limit, &call).is_some());
         // A redrive is written in one frame, so a crash loses all of it or none.
@@ -777,7 +824,8 @@ impl Simulation {
         queue.jobs.check_invariants();
         let jobs = queue.jobs.iter().filter(|(_, job)| job.state != JobState::Failed);
         let keys = jobs.filter_map(|(position, job)| Some((position, job.key?)));
-        let keys = keys.chain(queue.blocked_events.iter().map(|(position, blocked)| (*position, blocked.key)));
+        let keys =
+            keys.chain(queue.blocked_events.iter().map(|(position, blocked)| (*position, blocked.key)));
         let is_blocked = |(position, key): &(EventPosition, KeyHash)| {
             self.is_ordered_by_key && queue.key_order.active_event(*key) != Some(*position)
         };

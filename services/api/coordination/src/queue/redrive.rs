@@ -76,7 +76,9 @@ impl Queue {
     /// Corrects the dead-letter count after a reset: `valid_count` of the dead letters counted in `snapshot` can still
     /// be redriven.
     pub fn recount_dead_letters(&mut self, snapshot: &DeadLetterStream, valid_count: u64) {
-        let Some(stream_record) = self.dead_letters.streams.get_mut(&snapshot.redrive_cursor.stream) else { return };
+        let Some(stream_record) = self.dead_letters.streams.get_mut(&snapshot.redrive_cursor.stream) else {
+            return;
+        };
         if stream_record.needs_recount && stream_record.redrive_cursor == snapshot.redrive_cursor {
             stream_record.count = valid_count + stream_record.count.saturating_sub(snapshot.count);
             (stream_record.needs_recount, self.dead_letters.is_dirty) = (false, true);
@@ -142,8 +144,10 @@ impl Queue {
         }
         let stream_record = self.dead_letters.stream_mut(lane.stream);
         // Zero the count at the end of the stream, because dead letters deleted by retention were never subtracted.
-        let is_empty = stream_record.end_cursor.lanes().next().is_some() && cursor.has_reached(&stream_record.end_cursor);
-        stream_record.count = if is_empty { 0 } else { stream_record.count.saturating_sub(processed_letters) };
+        let is_empty = stream_record.end_cursor.lanes().next().is_some()
+            && cursor.has_reached(&stream_record.end_cursor);
+        stream_record.count =
+            if is_empty { 0 } else { stream_record.count.saturating_sub(processed_letters) };
         stream_record.redrive_cursor = cursor;
         self.dead_letters.call_mut(call_id).result = result;
         self.dead_letters.is_dirty = true;

@@ -19,7 +19,8 @@ impl Queue {
         let read_offset = self.lane_state_mut(lane).next_read_offset;
         // Existing jobs do not count as lost yet, because a worker may still finish them. Otherwise they are abandoned
         // at their next try.
-        let job_offsets: Vec<Offset> = self.jobs.range(lane, read_offset, next).map(|(offset, _)| offset).collect();
+        let job_offsets: Vec<Offset> =
+            self.jobs.range(lane, read_offset, next).map(|(offset, _)| offset).collect();
         self.update_lane(lane, |lane_state| {
             for offset in job_offsets {
                 lane_state.progress.mark_lost(lane_state.next_read_offset, offset);
@@ -85,7 +86,8 @@ impl Queue {
                 let buffered = lane_state
                     .buffer
                     .binary_search_by_key(&position.offset.0, |content| content.event.offset);
-                let is_blocked = self.blocked_events.get(&position).is_some_and(|blocked| blocked.content.is_some());
+                let is_blocked =
+                    self.blocked_events.get(&position).is_some_and(|blocked| blocked.content.is_some());
                 position.offset < lane_state.untrimmed || !(buffered.is_ok() || is_blocked)
             }
         };
@@ -110,8 +112,10 @@ impl Queue {
     /// The unsettled offsets that the stream has dropped, but that a worker can still finish.
     fn surviving_offsets(&self, lane: Lane, lane_state: &LaneState) -> impl Iterator<Item = Offset> {
         let (floor, retained) = (lane_state.progress.floor(), lane_state.retained);
-        let claimed_jobs =
-            self.jobs.range(lane, floor, retained).filter(|(_, job)| !job.is_redriven && is_leased_or_failed(job));
+        let claimed_jobs = self
+            .jobs
+            .range(lane, floor, retained)
+            .filter(|(_, job)| !job.is_redriven && is_leased_or_failed(job));
         // Events in memory are still delivered, unless they were trimmed.
         let deliverable_offsets = lane_state.untrimmed..retained;
         let buffered = lane_state.buffer.iter().map(|content| Offset(content.event.offset));

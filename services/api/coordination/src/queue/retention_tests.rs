@@ -21,7 +21,10 @@ fn gap_counts_unhandled_events_as_lost_once() {
         restart(&mut queue);
         queue.on_gap(lane(0), Offset(4));
         assert_eq!(counts(&queue).dropped, 2);
-        assert_eq!(event_states(&queue, 5), [State::Leased, State::Done, State::Lost, State::Lost, State::Waiting]);
+        assert_eq!(
+            event_states(&queue, 5),
+            [State::Leased, State::Done, State::Lost, State::Lost, State::Waiting]
+        );
     }
     queue.abandon(leased[0].position, leased[0].lease_id);
     restart(&mut queue);

@@ -355,8 +355,11 @@ impl DeadLetters {
             let stream = redrive_cursor.stream;
             dead_letters.stream_mut(stream).redrive_cursor = redrive_cursor;
         }
-        let newest_stream = dead_letters.streams.keys().next_back().copied().max(Some(StreamId(stored.stream_id)));
-        if let Some(newest_stream) = newest_stream.filter(|newest_stream| stored.dead > 0 && newest_stream.0 > 0) {
+        let newest_stream =
+            dead_letters.streams.keys().next_back().copied().max(Some(StreamId(stored.stream_id)));
+        if let Some(newest_stream) =
+            newest_stream.filter(|newest_stream| stored.dead > 0 && newest_stream.0 > 0)
+        {
             dead_letters.stream_mut(newest_stream).count = stored.dead;
         }
         dead_letters

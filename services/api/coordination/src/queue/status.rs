@@ -91,7 +91,8 @@ impl Queue {
 
     /// Returns the active event of `key`, if it blocks the event at `position`.
     fn blocking_event(&self, position: EventPosition, key: Option<KeyHash>) -> Option<EventPosition> {
-        let active_event = key.filter(|_| self.settings.ordered_by_key).and_then(|key| self.key_order.active_event(key));
+        let active_event =
+            key.filter(|_| self.settings.ordered_by_key).and_then(|key| self.key_order.active_event(key));
         active_event.filter(|active_event| *active_event != position)
     }
 

@@ -54,9 +54,9 @@ where
         let deadline = grpc_timeout(request.headers()).map(|timeout| Instant::now() + timeout * 4 / 5);
         let gateway = self.gateway.with_audit_context(request.uri().path(), request.headers(), remote_addr);
         let admitted_gateway = gateway.admit_call(&request);
-        match admitted_gateway
-            .and_then(|admitted_gateway| admitted_gateway.precheck_publish_quota(request.uri().path()).map(|()| admitted_gateway))
-        {
+        match admitted_gateway.and_then(|admitted_gateway| {
+            admitted_gateway.precheck_publish_quota(request.uri().path()).map(|()| admitted_gateway)
+        }) {
             Ok(gateway) => {
                 with_bootstrap_check(gateway.with_deadline(deadline), request, |gateway, request| {
                     gateway.dispatch_call(request, &self.make_service)

@@ -130,7 +130,9 @@ impl Gateway {
         let state = self.catalog().state();
         match state.stream_by_name(principal.tenant, &name) {
             Some(row) if row.id.0 >= id => check_stream_id(row, id).map(|()| (principal, row.clone())),
-            _ if id > 0 && !state.is_stream_id_assigned(StreamId(id)) => self.lookup_stream_synced(stream, id).await,
+            _ if id > 0 && !state.is_stream_id_assigned(StreamId(id)) => {
+                self.lookup_stream_synced(stream, id).await
+            }
             _ => self.lookup_stream_confirmed(stream, id).await,
         }
     }
@@ -161,7 +163,9 @@ impl Gateway {
         id: u64,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
         let (principal, name) = self.authorize_stream(stream)?;
-        Box::pin(self.catalog().fail_fast_barrier()).await.map_err(|cause| lookup_unavailable(&name, &cause))?;
+        Box::pin(self.catalog().fail_fast_barrier())
+            .await
+            .map_err(|cause| lookup_unavailable(&name, &cause))?;
         let row = self.local_stream(&principal, &name)?;
         check_stream_id(&row, id).map(|()| (principal, row))
     }
@@ -226,8 +230,9 @@ impl Gateway {
         for extent in
             self.reads().extents(stream, self.reads().shards_of_stream(&deletion.stream), None).await?
         {
-            let first_stray_offset =
-                deletion.first_stray_offset(extent.lane).map_or(extent.end, |first_stray_offset| first_stray_offset.max(extent.start));
+            let first_stray_offset = deletion
+                .first_stray_offset(extent.lane)
+                .map_or(extent.end, |first_stray_offset| first_stray_offset.max(extent.start));
             cursor.set(extent.lane.origin, extent.lane.partition, first_stray_offset);
         }
         Ok(cursor)
@@ -347,7 +352,10 @@ mod tests {
         };
         let topic_hint = remedy("eu.orders");
         assert!(topic_hint.contains("Kafka topic") && topic_hint.contains("region eu"), "{topic_hint}");
-        assert!(topic_hint.contains("use the stream name orders") && !topic_hint.contains("create"), "{topic_hint}");
+        assert!(
+            topic_hint.contains("use the stream name orders") && !topic_hint.contains("create"),
+            "{topic_hint}"
+        );
         for name in ["orders", "eu", "europe.orders"] {
             assert!(remedy(name).contains("meridian stream create"), "{name}");
         }

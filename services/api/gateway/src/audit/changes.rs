@@ -98,7 +98,12 @@ fn buffered_body(message: Bytes, trailers: Option<HeaderMap>) -> Body {
 
 impl Gateway {
     /// Returns a gateway that carries the call's audit context. Nothing is audited if authentication is disabled.
-    pub fn with_audit_context(&self, path: &str, headers: &HeaderMap, remote_addr: Option<SocketAddr>) -> Self {
+    pub fn with_audit_context(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        remote_addr: Option<SocketAddr>,
+    ) -> Self {
         if !self.config().auth_required {
             return self.clone();
         }
@@ -184,10 +189,12 @@ impl Gateway {
     ) -> Result<RequestSummary, ApiError> {
         let state = self.catalog().state();
         // The call may be addressed to a node in another region, with this node as a proxy.
-        let target_node = headers.get(NODE_METADATA_KEY).and_then(|id| id.to_str().ok()?.parse().ok()).map(NodeId);
+        let target_node =
+            headers.get(NODE_METADATA_KEY).and_then(|id| id.to_str().ok()?.parse().ok()).map(NodeId);
         let region = target_node.and_then(|node| state.region(state.node(node)?.region)).map(|row| &row.name);
         let region = region.unwrap_or(&self.local_node().region).as_str();
-        let mut summary = summarise(call, message, AuditContext { catalog: &state, region, new_key: new_key_id })?;
+        let mut summary =
+            summarise(call, message, AuditContext { catalog: &state, region, new_key: new_key_id })?;
         match &summary.resource {
             RequestResource::Cluster => {}
             RequestResource::Tenant(tenant) => {
@@ -278,7 +285,10 @@ mod tests {
             outcome_of(drain_method, unimplemented_status.clone().into_http()).await,
             ("Unimplemented".into(), "no".into())
         );
-        assert_eq!(outcome_of(drain_method, Response::new(Body::empty())).await, ("OK".into(), String::new()));
+        assert_eq!(
+            outcome_of(drain_method, Response::new(Body::empty())).await,
+            ("OK".into(), String::new())
+        );
         // The status may also arrive in the trailers.
         let trailer_error =
             buffered_body(Bytes::new(), Some(unimplemented_status.into_http::<()>().into_parts().0.headers));

@@ -97,8 +97,9 @@ impl Gateway {
 
     /// Records that the admin listener denied a request for a path such as `/metrics`.
     pub fn record_admin_denial(&self, path: &str, remote_addr: std::net::SocketAddr, error: &ApiError) {
-        let event =
-            self.with_audit_context(path, &http::HeaderMap::new(), Some(remote_addr)).audit_event(AuditStage::Refused);
+        let event = self
+            .with_audit_context(path, &http::HeaderMap::new(), Some(remote_addr))
+            .audit_event(AuditStage::Refused);
         self.queue_denial(AuditEvent { call: Some(path.to_owned()), ..event }, error);
     }
 

@@ -43,7 +43,8 @@ pub(super) fn summarise(
     message: Bytes,
     context: AuditContext<'_>,
 ) -> Result<RequestSummary, ApiError> {
-    let not_audited = || ApiError::new(Reason::Internal, format!("{} has no audit option", call.display_name()));
+    let not_audited =
+        || ApiError::new(Reason::Internal, format!("{} has no audit option", call.display_name()));
     let mut summary = summarise_request(call.path, message.clone())?.ok_or_else(not_audited)?;
     add_computed_values(&mut summary, call, message, context)?;
     summary.target = truncate(&summary.target, MAX_TARGET_CHARS);
@@ -99,16 +100,24 @@ fn add_computed_values(
             let catalog_row = meridian_wire::parse_origin(origin.as_ref())
                 .ok()
                 .and_then(|origin| catalog.region(origin.region));
-            *target = format!("shard {}/{number}", catalog_row.map_or("?", |catalog_row| catalog_row.name.as_str()));
+            *target = format!(
+                "shard {}/{number}",
+                catalog_row.map_or("?", |catalog_row| catalog_row.name.as_str())
+            );
         }
         "SetReplication" => *target = format!("region {region}"),
         "DeleteTenant" => {
             if let Ok(tenant) = decode::<v1::DeleteTenantRequest>(message)?.name.parse::<TenantName>() {
                 let grants = catalog.access().grants().iter_after(None);
                 add_names(details, "grants", grants.filter(|grant| grant.resource.tenant() == Some(&tenant)));
-                let catalog_row =
-                    catalog.tenant_by_name(&tenant).and_then(|catalog_row| catalog.billing().organisation_of(catalog_row.id));
-                add_names(details, "organisations", catalog_row.map(|catalog_row| &catalog_row.organisation.name));
+                let catalog_row = catalog
+                    .tenant_by_name(&tenant)
+                    .and_then(|catalog_row| catalog.billing().organisation_of(catalog_row.id));
+                add_names(
+                    details,
+                    "organisations",
+                    catalog_row.map(|catalog_row| &catalog_row.organisation.name),
+                );
             }
         }
         "CreateServiceAccount" => {
@@ -147,7 +156,11 @@ fn add_computed_values(
         }
         "DeleteOrganisation" => {
             let name = decode::<v1::DeleteOrganisationRequest>(message)?.name;
-            let budgets = catalog.billing().organisation(&name).into_iter().flat_map(|catalog_row| catalog_row.budgets());
+            let budgets = catalog
+                .billing()
+                .organisation(&name)
+                .into_iter()
+                .flat_map(|catalog_row| catalog_row.budgets());
             add_names(details, "budgets", budgets.map(|budget| &budget.name));
         }
         "PutQuota" => {
@@ -228,7 +241,9 @@ fn add_tenant_changes(details: &mut Value, organisation: &v1::Organisation, bill
     }
     let old_labels = billing.organisation(&organisation.name).map(|row| labels_by_tenant(&row.organisation));
     let (old_labels, new_labels) = (old_labels.unwrap_or_default(), labels_by_tenant(organisation));
-    let relabelled = new_labels.keys().filter(|name| old_labels.get(**name).is_some_and(|labels| *labels != new_labels[**name]));
+    let relabelled = new_labels
+        .keys()
+        .filter(|name| old_labels.get(**name).is_some_and(|labels| *labels != new_labels[**name]));
     add_names(details, "tenants_added", new_labels.keys().filter(|name| !old_labels.contains_key(**name)));
     add_names(details, "tenants_relabelled", relabelled);
     add_names(details, "tenants_removed", old_labels.keys().filter(|name| !new_labels.contains_key(**name)));
@@ -290,7 +305,9 @@ mod tests {
         let context = AuditContext { catalog: &catalog, region: "us", new_key: NewKeyId(KeyId(1)) };
         for call in CALLS.iter().filter(|call| call.is_change) {
             let request = summarise(call, Bytes::new(), context).unwrap_or_else(|error| panic!("{error}"));
-            let Requirement::Permission(_, scope) = call.requirement else { panic!("{}", call.display_name()) };
+            let Requirement::Permission(_, scope) = call.requirement else {
+                panic!("{}", call.display_name())
+            };
             let scopes_match = match request.resource {
                 RequestResource::Cluster => scope == Scope::Cluster,
                 RequestResource::Tenant(_) => scope == Scope::Tenant,
@@ -317,7 +334,11 @@ mod tests {
         let move_shard = v1::MoveShardRequest { origin, number: 3, from: 4, to: 5 };
         assert_eq!(summarise_call("ClusterService/MoveShard", &move_shard).target, "shard us/3");
         let replicas = v1::SetReplicationRequest { replicas: 3 };
-        assert_eq!(summarise_call("ClusterService/SetReplication", &replicas).target, "region eu", "where it is done");
+        assert_eq!(
+            summarise_call("ClusterService/SetReplication", &replicas).target,
+            "region eu",
+            "where it is done"
+        );
 
         let stream = Some(v1::StreamRef { tenant: "shop".into(), stream: "orders".into() });
         let to = Some(v1::GroupStart { from: Some(v1::group_start::From::TimeMs(5)) });
@@ -328,7 +349,8 @@ mod tests {
 
         let grant =
             v1::Grant { principal: "service:x".into(), role: "viewer".into(), resource: "shop/*".into() };
-        let grant_summary = summarise_call("AccessService/CreateGrant", &v1::CreateGrantRequest { grant: Some(grant) });
+        let grant_summary =
+            summarise_call("AccessService/CreateGrant", &v1::CreateGrantRequest { grant: Some(grant) });
         assert_eq!(grant_summary.target, "service:x");
         assert_eq!(grant_summary.resource, RequestResource::Grant("shop/*".into()));
         assert_eq!(grant_summary.details, json!({ "role": "viewer", "resource": "shop/*" }));
@@ -371,7 +393,10 @@ mod tests {
             (request.target, request.details)
         };
         let expected = json!({ "principal": "service:billing" });
-        assert_eq!(summarise_revocation("00000000000000ab"), ("API key 00000000000000ab".to_owned(), expected));
+        assert_eq!(
+            summarise_revocation("00000000000000ab"),
+            ("API key 00000000000000ab".to_owned(), expected)
+        );
         assert_eq!(summarise_revocation("ab"), ("API key ab".to_owned(), Value::Null));
 
         let delete = v1::DeleteServiceAccountRequest { name: name() };
@@ -385,7 +410,10 @@ mod tests {
             json!({ "grants": ["service:billing publisher shop/orders"] })
         );
         let delete = v1::DeleteTenantRequest { name: "default".to_owned() };
-        assert_eq!(summarise_with_catalog(&catalog, "AccessService/DeleteTenant", &delete).details, Value::Null);
+        assert_eq!(
+            summarise_with_catalog(&catalog, "AccessService/DeleteTenant", &delete).details,
+            Value::Null
+        );
     }
 
     #[test]
@@ -437,8 +465,11 @@ mod tests {
     #[test]
     fn truncates_oversized_requests() {
         let long_text = "é".repeat(20_000);
-        let account =
-            v1::CreateServiceAccountRequest { name: long_text.clone(), description: long_text, has_description: true };
+        let account = v1::CreateServiceAccountRequest {
+            name: long_text.clone(),
+            description: long_text,
+            has_description: true,
+        };
         let request = summarise_call("AccessService/CreateServiceAccount", &account);
         assert_eq!(request.target.chars().count(), MAX_TARGET_CHARS + 1);
         assert!(request.details["left_out_bytes"].as_u64().unwrap() > 40_000);

@@ -77,7 +77,10 @@ impl BusiestStreams {
 
     /// Returns the totals of the streams that have their own metric series.
     pub fn exported_totals(&self) -> impl Iterator<Item = (StreamId, Throughput)> {
-        self.streams.iter().filter(|(_, stream)| stream.is_exported).map(|(id, stream)| (*id, stream.exported_total))
+        self.streams
+            .iter()
+            .filter(|(_, stream)| stream.is_exported)
+            .map(|(id, stream)| (*id, stream.exported_total))
     }
 
     /// Returns the combined traffic of the streams that have no metric series of their own.
@@ -173,9 +176,15 @@ mod tests {
         let samples: Vec<_> = (1..=100).map(|id| sample(id, 10_000 + id)).collect();
         busiest.add_traffic(&samples, SCRAPE_INTERVAL, |_| true);
         assert_eq!(busiest.add_traffic(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true), []);
-        assert_eq!((exported_bytes(&busiest, 101), busiest.unexported_total().published_bytes), (None, 15_000));
+        assert_eq!(
+            (exported_bytes(&busiest, 101), busiest.unexported_total().published_bytes),
+            (None, 15_000)
+        );
         assert_eq!(busiest.add_traffic(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true), [StreamId(1)]);
-        assert_eq!((exported_bytes(&busiest, 101), busiest.unexported_total().published_bytes), (Some(15_000), 15_000));
+        assert_eq!(
+            (exported_bytes(&busiest, 101), busiest.unexported_total().published_bytes),
+            (Some(15_000), 15_000)
+        );
         // A stream that regains its series continues from its previous total.
         busiest.add_traffic(&[sample(1, 100_000)], SCRAPE_INTERVAL, |_| true);
         assert_eq!(exported_bytes(&busiest, 1), Some(10_001 + 100_000));

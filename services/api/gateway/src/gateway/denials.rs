@@ -54,8 +54,9 @@ impl DenialEntry {
     /// Whether a full aggregation window has passed since this entry's last audit event.
     fn is_window_over(&self, now: Timestamp) -> bool {
         // A write time in the future means that the clock was set back, which also ends the window.
-        self.written_at
-            .is_none_or(|last_write_time| now < last_write_time || now.0 >= last_write_time.0.saturating_add(AGGREGATION_WINDOW_MS))
+        self.written_at.is_none_or(|last_write_time| {
+            now < last_write_time || now.0 >= last_write_time.0.saturating_add(AGGREGATION_WINDOW_MS)
+        })
     }
 }
 
@@ -75,7 +76,15 @@ impl DenialAggregator {
         if self.entries.len() >= MAX_DENIAL_KEYS && !self.entries.contains_key(&key) {
             key = DenialKey::default();
             let AuditEvent { id, stage, time_ms, node, region, count: unwritten_count, .. } = event;
-            event = AuditEvent { id, stage, time_ms, node, region, count: unwritten_count, ..AuditEvent::default() };
+            event = AuditEvent {
+                id,
+                stage,
+                time_ms,
+                node,
+                region,
+                count: unwritten_count,
+                ..AuditEvent::default()
+            };
         }
         let (unwritten_count, written_at) =
             self.entries.get(&key).map_or((0, None), |entry| (entry.unwritten_count, entry.written_at));

@@ -141,7 +141,12 @@ impl Gateway {
 
     /// Returns a handle that acts for `caller`.
     pub fn on_behalf_of(&self, caller: Caller) -> Self {
-        Self { shared: self.shared.clone(), caller, call_context: self.call_context.clone(), deadline: self.deadline }
+        Self {
+            shared: self.shared.clone(),
+            caller,
+            call_context: self.call_context.clone(),
+            deadline: self.deadline,
+        }
     }
 
     /// Returns a handle with the given audit context. With `None`, rejections are not audited as denials.

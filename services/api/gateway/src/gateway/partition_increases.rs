@@ -103,7 +103,9 @@ mod tests {
     fn increase_takes_effect_after_propagation_or_timeout() {
         let (increases, now) = (PartitionIncreases::default(), Instant::now());
         let is_propagated = |row: &StreamRow, revision, now, applied_revision| {
-            increases.check_propagated(row, revision, now, |required_revision| applied_revision >= required_revision)
+            increases.check_propagated(row, revision, now, |required_revision| {
+                applied_revision >= required_revision
+            })
         };
         assert!(is_propagated(&row(1, 4, &[]), 9, now, 0), "it never grew");
         let increased = row(1, 8, &[4]);

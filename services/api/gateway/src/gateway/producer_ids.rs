@@ -48,7 +48,8 @@ mod tests {
     fn ids_are_unique_and_positive() {
         let ids = |node, boot| ProducerIds::new(NodeId(node), Boot(boot));
         let (first_boot, second_boot, other_node) = (ids(1, 1), ids(1, 2), ids((1 << NODE_BITS) - 1, 1));
-        let issued_ids = [&first_boot, &first_boot, &second_boot, &other_node].map(|ids| ids.next().unwrap().0);
+        let issued_ids =
+            [&first_boot, &first_boot, &second_boot, &other_node].map(|ids| ids.next().unwrap().0);
         assert!(issued_ids.iter().all(|id| *id > 0));
         assert_eq!(issued_ids.iter().collect::<std::collections::BTreeSet<_>>().len(), 4);
         first_boot.issued_count.store(1 << COUNTER_BITS, Ordering::Relaxed);

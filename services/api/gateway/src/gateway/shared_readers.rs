@@ -21,7 +21,8 @@ const MIN_READERS_TO_SHARE: usize = 8;
 /// Cache size per lane. At 5,000 events of 1 KiB per second over 4 partitions, it fills in 90 ms.
 const LANE_CACHE_BYTES: usize = 128 * 1024;
 const MAX_LANE_CACHE_BATCHES: usize = 1024;
-const LANE_CACHE_TOTAL_BYTES: u64 = (LANE_CACHE_BYTES + MAX_LANE_CACHE_BATCHES * size_of::<CachedBatch>()) as u64;
+const LANE_CACHE_TOTAL_BYTES: u64 =
+    (LANE_CACHE_BYTES + MAX_LANE_CACHE_BATCHES * size_of::<CachedBatch>()) as u64;
 
 /// The encoding of responses. Readers that use the same form receive identical bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -157,7 +158,8 @@ impl LaneCache {
         if newest_batch.is_some_and(|newest_batch| first_offset < newest_batch.next_offset) {
             return;
         }
-        let byte_position = newest_batch.map_or(0, |newest_batch| newest_batch.byte_position + newest_batch.response_bytes as u64);
+        let byte_position = newest_batch
+            .map_or(0, |newest_batch| newest_batch.byte_position + newest_batch.response_bytes as u64);
         while self.batches.len() == MAX_LANE_CACHE_BATCHES
             || self.responses.len() + responses.len() > LANE_CACHE_BYTES
         {
@@ -165,7 +167,13 @@ impl LaneCache {
             drop(self.responses.drain(..oldest_batch.response_bytes));
         }
         self.responses.extend(responses);
-        self.batches.push_back(CachedBatch { first_offset, next_offset, credit, byte_position, response_bytes: responses.len() });
+        self.batches.push_back(CachedBatch {
+            first_offset,
+            next_offset,
+            credit,
+            byte_position,
+            response_bytes: responses.len(),
+        });
     }
 
     fn copy(
@@ -179,7 +187,9 @@ impl LaneCache {
         let index = self.batches.partition_point(|cached| cached.first_offset < first_offset);
         let (mut copied, mut bytes) = (CopiedResponses::default(), 0);
         for (cached, requested_offsets) in self.batches.range(index..).zip(batches) {
-            if (cached.first_offset, cached.next_offset) != requested_offsets || bytes + cached.response_bytes > max_bytes {
+            if (cached.first_offset, cached.next_offset) != requested_offsets
+                || bytes + cached.response_bytes > max_bytes
+            {
                 break;
             }
             bytes += cached.response_bytes;
@@ -199,7 +209,9 @@ fn append_range(buffer: &VecDeque<u8>, range: Range<usize>, out: &mut Vec<u8>) {
     let (front, back) = buffer.as_slices();
     let wrap_index = front.len();
     out.extend_from_slice(&front[range.start.min(wrap_index)..range.end.min(wrap_index)]);
-    out.extend_from_slice(&back[range.start.saturating_sub(wrap_index)..range.end.saturating_sub(wrap_index)]);
+    out.extend_from_slice(
+        &back[range.start.saturating_sub(wrap_index)..range.end.saturating_sub(wrap_index)],
+    );
 }
 
 #[cfg(test)]
@@ -232,10 +244,15 @@ mod tests {
     #[test]
     fn frees_cache_after_last_reader() {
         let shared_readers = SharedReaders::default();
-        let mut readers: Vec<_> = (1..MIN_READERS_TO_SHARE).map(|_| shared_readers.register_reader(STREAM)).collect();
+        let mut readers: Vec<_> =
+            (1..MIN_READERS_TO_SHARE).map(|_| shared_readers.register_reader(STREAM)).collect();
         let other_stream_readers = shared_readers.register_reader(StreamId(2));
         assert_eq!(
-            (readers[0].reader_count(), readers[0].should_share_responses(), other_stream_readers.reader_count()),
+            (
+                readers[0].reader_count(),
+                readers[0].should_share_responses(),
+                other_stream_readers.reader_count()
+            ),
             (MIN_READERS_TO_SHARE - 1, false, 1)
         );
         readers.push(shared_readers.register_reader(STREAM));
@@ -246,7 +263,11 @@ mod tests {
         drop(readers);
         assert_eq!(shared_readers.budget.used_bytes(), 0);
         assert_eq!(
-            cached_responses(&shared_readers.register_reader(STREAM), (lane(0), ResponseForm::Batches), (0, 1)),
+            cached_responses(
+                &shared_readers.register_reader(STREAM),
+                (lane(0), ResponseForm::Batches),
+                (0, 1)
+            ),
             None
         );
         assert_eq!(shared_readers.streams.lock().len(), 2, "its place is used again");
@@ -287,7 +308,12 @@ mod tests {
                 .get(&key)
                 .map_or(0, |cache| cache.batches.back().unwrap().next_offset.0);
             for batch_index in start_index..start_index + 2 * MAX_LANE_CACHE_BATCHES as u64 {
-                stream_readers.cache_responses(key, (Offset(batch_index), Offset(batch_index + 1)), &vec![1; len], 1);
+                stream_readers.cache_responses(
+                    key,
+                    (Offset(batch_index), Offset(batch_index + 1)),
+                    &vec![1; len],
+                    1,
+                );
             }
             let cache = stream_readers.caches.read();
             let cache = &cache[&key];
@@ -342,15 +368,18 @@ mod tests {
                 let mut output = vec![7];
                 let requested_offsets = history[start_index..].iter().map(|(batch, _)| *batch);
                 let copied = stream_readers.copy_cached(key, requested_offsets, max_bytes, &mut output);
-                let expected =
-                    history[start_index..start_index + copied.batch_count].iter().map(|(_, responses)| &responses[..]);
+                let expected = history[start_index..start_index + copied.batch_count]
+                    .iter()
+                    .map(|(_, responses)| &responses[..]);
                 let expected: Vec<u8> = expected.collect::<Vec<_>>().concat();
                 assert_eq!((output[0], &output[1..]), (7, &expected[..]), "seed {seed}, round {round}");
                 assert_eq!(copied.credit, expected.len() as u64);
                 let copied_all = start_index + copied.batch_count == history.len();
-                let is_full = || expected.len() + history[start_index + copied.batch_count].1.len() > max_bytes;
+                let is_full =
+                    || expected.len() + history[start_index + copied.batch_count].1.len() > max_bytes;
                 let is_cached = |batch_index: usize| {
-                    let bytes_from_index: usize = history[batch_index..].iter().map(|(_, responses)| responses.len()).sum();
+                    let bytes_from_index: usize =
+                        history[batch_index..].iter().map(|(_, responses)| responses.len()).sum();
                     bytes_from_index <= LANE_CACHE_BYTES
                 };
                 assert!(copied_all || is_full() || !is_cached(start_index), "seed {seed}, round {round}");

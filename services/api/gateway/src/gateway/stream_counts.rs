@@ -114,7 +114,9 @@ impl StreamCounts {
         let ExportState { exported_at, busiest, labels } = &mut *export_state;
         let now = Instant::now();
         let elapsed = now - std::mem::replace(exported_at, now);
-        for demoted_stream in busiest.add_traffic(&self.take_throughput(), elapsed, |id| catalog.stream(id).is_some()) {
+        for demoted_stream in
+            busiest.add_traffic(&self.take_throughput(), elapsed, |id| catalog.stream(id).is_some())
+        {
             if let Some(label) = labels.remove(&demoted_stream) {
                 stream_metric_families(metrics).iter().for_each(|family| _ = family.remove(&label));
             }
@@ -123,7 +125,11 @@ impl StreamCounts {
             set_counters(metrics, labels.entry(id).or_insert_with(|| stream_label(catalog, id)), sum);
         }
         if busiest.unexported_total() != Throughput::default() {
-            set_counters(metrics, &StreamLabel { stream: OTHER_STREAMS_LABEL.to_owned() }, busiest.unexported_total());
+            set_counters(
+                metrics,
+                &StreamLabel { stream: OTHER_STREAMS_LABEL.to_owned() },
+                busiest.unexported_total(),
+            );
         }
     }
 

@@ -126,7 +126,13 @@ impl UsageCounters {
             Caller::Authenticated(identity) => (Some(identity.clone()), true),
         };
         let amounts = UsageAmounts { doubtful_bytes: bytes, ..UsageAmounts::default() };
-        PendingBatchUsage { stripes: self.stripes.clone(), key, caller: authenticated_caller, is_request, amounts }
+        PendingBatchUsage {
+            stripes: self.stripes.clone(),
+            key,
+            caller: authenticated_caller,
+            is_request,
+            amounts,
+        }
     }
 
     /// Takes all usage counted since the last call, merged across stripes.
@@ -235,7 +241,9 @@ mod tests {
         let counters = UsageCounters::default();
         drop(counters.track_batch(USAGE_KEY, 1, &Caller::Anonymous(None)));
         counters.track_batch(USAGE_KEY, 10, &Caller::Anonymous(None)).complete(&Err(Rejection::NotLeader));
-        counters.track_batch(USAGE_KEY, 100, &Caller::Anonymous(None)).complete(&Err(Rejection::ProducerExpired));
+        counters
+            .track_batch(USAGE_KEY, 100, &Caller::Anonymous(None))
+            .complete(&Err(Rejection::ProducerExpired));
         let row = &counters.take()[0];
         assert_eq!((row.ingress_bytes, row.doubtful_bytes, row.requests), (0, 11, 0));
     }

@@ -138,7 +138,12 @@ impl Drop for QueuedBatch {
 
 /// Converts a request's timeout in milliseconds to a deadline. 0 selects the default.
 pub(crate) fn deadline_from_timeout(timeout_ms: u64) -> Instant {
-    Instant::now() + if timeout_ms == 0 { DEFAULT_PUBLISH_TIMEOUT } else { Duration::from_millis(timeout_ms.min(3_600_000)) }
+    Instant::now()
+        + if timeout_ms == 0 {
+            DEFAULT_PUBLISH_TIMEOUT
+        } else {
+            Duration::from_millis(timeout_ms.min(3_600_000))
+        }
 }
 
 impl Gateway {
@@ -199,7 +204,8 @@ impl Gateway {
                 (accept_in_transaction(batch, &limits), None)
             }
         };
-        let checked = self.build_checked_batch(stream, partition, validated_batch, ack_policy, memory, partitioning)?;
+        let checked =
+            self.build_checked_batch(stream, partition, validated_batch, ack_policy, memory, partitioning)?;
         Ok(CheckedBatch { from_client: true, ..checked })
     }
 
@@ -219,7 +225,8 @@ impl Gateway {
             Producer { id: marker.producer, epoch: marker.epoch, sequence: Sequence::ZERO },
         );
         let validated_batch = marker.to_batch(max_timestamp).map(|batch| {
-            let (producer, uncompressed_bytes) = (marker.fences_previous_epoch.then_some(marker_producer), batch.len() - HEADER_BYTES);
+            let (producer, uncompressed_bytes) =
+                (marker.fences_previous_epoch.then_some(marker_producer), batch.len() - HEADER_BYTES);
             (batch, BatchInfo { events: 1, producer, max_timestamp, codec: Codec::None, uncompressed_bytes })
         });
         self.build_checked_batch(stream, partition, validated_batch, ack_policy, BatchMemory::default(), None)
@@ -275,7 +282,16 @@ impl Gateway {
         let shard = self.host().local_shard_id(publish.stream, publish.partition);
         let AckPolicy { min_regions, deadline } = ack_policy;
         let started_at = Instant::now();
-        Ok(CheckedBatch { publish, info, shard, started_at, deadline, memory, min_regions, from_client: false })
+        Ok(CheckedBatch {
+            publish,
+            info,
+            shard,
+            started_at,
+            deadline,
+            memory,
+            min_regions,
+            from_client: false,
+        })
     }
 
     /// Queues a batch at its shard's leader. It waits out a short election, so that most clients never notice one.
@@ -376,9 +392,11 @@ impl Gateway {
         queued: &QueuedBatch,
         result: Result<Ack, Rejection>,
     ) -> Result<v1::PublishedBatch, ApiError> {
-        let (frame, min_regions) = (result.as_ref().ok().map(|ack| self.frame_position(ack)), queued.sent_batch.min_regions);
+        let (frame, min_regions) =
+            (result.as_ref().ok().map(|ack| self.frame_position(ack)), queued.sent_batch.min_regions);
         let mut published = self.complete_publish(result, &queued.sent_batch)?;
-        if let (Some(frame), Some(first_position)) = (frame.filter(|_| min_regions > 1), &mut published.first) {
+        if let (Some(frame), Some(first_position)) = (frame.filter(|_| min_regions > 1), &mut published.first)
+        {
             self.wait_for_regions(frame, min_regions, queued.deadline).await;
             self.fill_regions(first_position, frame, min_regions);
         }

@@ -20,8 +20,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::{LimitKind, PUBLISH_LIMITS};
 use crate::publish::batch::{
-    AckPolicy, BatchMemory, BatchSource, CheckedBatch, EnqueueError, QueuedBatch, deadline_from_timeout, publish_error,
-    queue_full_error,
+    AckPolicy, BatchMemory, BatchSource, CheckedBatch, EnqueueError, QueuedBatch, deadline_from_timeout,
+    publish_error, queue_full_error,
 };
 use crate::publish::pending_responses::{BatchReply, Deadlines, PendingResponse};
 use crate::quotas::accounting::meter_publish;
@@ -110,8 +110,9 @@ async fn read_requests(
             &mut pending.partitions,
         );
         let checked_batch = deadlines.run_during(checked_batch).await;
-        throttled_tenant =
-            cached_stream.as_ref().and_then(|cached_stream| throttle_next_batch(gateway, &requests, cached_stream.row.tenant));
+        throttled_tenant = cached_stream
+            .as_ref()
+            .and_then(|cached_stream| throttle_next_batch(gateway, &requests, cached_stream.row.tenant));
         let queued = match checked_batch {
             Err(error) if error.reason == Reason::QuotaExceeded => {
                 gateway.record_rejection(&error);
@@ -181,7 +182,9 @@ async fn throttle_received_batch(
         return payer.check(PUBLISH_LIMITS, Duration::ZERO).map(|()| message);
     };
     drop(message);
-    Box::pin(gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE_WAIT)).await.map(|()| throttle_permit)
+    Box::pin(gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE_WAIT))
+        .await
+        .map(|()| throttle_permit)
 }
 
 /// Queues a batch at a leader on this node, whose task then sends the response.
@@ -234,7 +237,12 @@ async fn check_request(
     let has_partition = |row: &Arc<StreamRow>| {
         request.partition < row.settings.partitions && request.partitions <= row.settings.partitions
     };
-    let row = match cached_stream.as_ref().filter(is_cache_valid).map(|cached_stream| cached_stream.row.clone()).filter(has_partition) {
+    let row = match cached_stream
+        .as_ref()
+        .filter(is_cache_valid)
+        .map(|cached_stream| cached_stream.row.clone())
+        .filter(has_partition)
+    {
         Some(row) => row,
         None => {
             let (_, mut row) = gateway.stream_with_id(request.stream.as_ref(), request.stream_id).await?;

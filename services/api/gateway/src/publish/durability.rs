@@ -211,7 +211,10 @@ mod tests {
             [requested_count(0, 0), requested_count(1, 0), requested_count(2, 1), requested_count(2, 3)],
             [Ok(1), Ok(1), Ok(1), Ok(3)]
         );
-        assert_eq!([requested_count(2, 0), requested_count(0, 2), requested_count(1, 2)], [Err(Reason::InvalidArgument); 3]);
+        assert_eq!(
+            [requested_count(2, 0), requested_count(0, 2), requested_count(1, 2)],
+            [Err(Reason::InvalidArgument); 3]
+        );
         assert_eq!(requested_count(9, 2), Err(Reason::DurabilityUnavailable));
     }
 }

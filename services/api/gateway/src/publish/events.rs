@@ -32,7 +32,9 @@ pub(crate) const MAX_UNBUDGETED_DECODE_BYTES: u64 = 256 * 1024;
 async fn reserve_decode_memory(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {
     let (events, headers) = (counts.events as u64, counts.headers as u64);
     let batches = events.saturating_sub(RESERVED_PUBLISH_BATCHES).min(PARTITIONS.into());
-    let bytes = events * DECODED_EVENT_OVERHEAD_BYTES + headers * DECODED_HEADER_OVERHEAD_BYTES + batches * BATCH_OVERHEAD_BYTES;
+    let bytes = events * DECODED_EVENT_OVERHEAD_BYTES
+        + headers * DECODED_HEADER_OVERHEAD_BYTES
+        + batches * BATCH_OVERHEAD_BYTES;
     if batches == 0 && bytes <= MAX_UNBUDGETED_DECODE_BYTES {
         return Ok(BytePermit::default());
     }
@@ -83,7 +85,10 @@ pub(crate) async fn publish_events(
         let published = publish_idempotent(gateway, &stream, candidates, batch, ack_policy, memory).await;
         let published = published.map(Ok)?;
         let results = (0..counts.events as u64).map(|index| event_result(&published, index)).collect();
-        return Ok((v1::PublishResponse { results }, decode_permit.split(counts.events as u64 * DECODED_EVENT_OVERHEAD_BYTES)));
+        return Ok((
+            v1::PublishResponse { results },
+            decode_permit.split(counts.events as u64 * DECODED_EVENT_OVERHEAD_BYTES),
+        ));
     }
     let by_partition = group_by_partition(&stream, request.events, keyless_partition(), now);
     let mut pending_batches = Vec::new();
@@ -152,14 +157,22 @@ fn event_from_wire(event: v1::Event, now: Timestamp) -> Event {
 }
 
 /// Takes a batch's permits from the message's permit, and any remainder from that of the decoded events.
-fn take_batch_memory(batch: &[u8], message_permit: &mut BytePermit, decode_permit: &mut BytePermit) -> BatchMemory {
+fn take_batch_memory(
+    batch: &[u8],
+    message_permit: &mut BytePermit,
+    decode_permit: &mut BytePermit,
+) -> BatchMemory {
     let needed_bytes = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
     let message = message_permit.split(needed_bytes);
     let missing_bytes = needed_bytes - message.bytes();
     BatchMemory::new(message, decode_permit.split(missing_bytes))
 }
 
-fn encode_batch(events: Vec<Event>, producer: Option<Producer>, limits: Limits) -> Result<bytes::Bytes, ApiError> {
+fn encode_batch(
+    events: Vec<Event>,
+    producer: Option<Producer>,
+    limits: Limits,
+) -> Result<bytes::Bytes, ApiError> {
     let capacity = events.iter().map(|event| event.bytes() + EVENT_OVERHEAD_BYTES).sum();
     let mut builder = BatchBuilder::new(Codec::None).with_limits(limits).with_capacity(capacity);
     if let Some(producer) = producer {

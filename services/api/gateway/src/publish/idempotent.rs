@@ -49,9 +49,12 @@ pub(crate) struct CandidatePartitions {
 impl CandidatePartitions {
     pub fn new(row: &StreamRow, events: &[v1::Event], keyless_partition: u32) -> Self {
         let candidate = |partition_count: u32| {
-            let mut partitions = events.iter().map(|event| partition_of(event, keyless_partition, partition_count));
+            let mut partitions =
+                events.iter().map(|event| partition_of(event, keyless_partition, partition_count));
             let partition = partitions.next()?;
-            partitions.all(|other| other == partition).then_some(CandidatePartition { partition, partition_count })
+            partitions
+                .all(|other| other == partition)
+                .then_some(CandidatePartition { partition, partition_count })
         };
         let current = candidate(row.settings.partitions);
         let mut previous: Vec<CandidatePartition> = Vec::new();
@@ -86,7 +89,7 @@ pub(crate) async fn publish_idempotent(
     {
         let partitioning = (!candidates.is_explicit).then_some(KeyPartitioning {
             assumed_partitions: partition_count,
-             current_partitions,
+            current_partitions,
             continues_sequence: false,
         });
         let probe = gateway.check_admitted(
@@ -113,7 +116,7 @@ pub(crate) async fn publish_idempotent(
         }
         let partitioning = Some(KeyPartitioning {
             assumed_partitions: partition_count,
-             current_partitions,
+            current_partitions,
             continues_sequence: false,
         });
         let probe = gateway.check_admitted(
@@ -139,11 +142,17 @@ pub(crate) async fn publish_idempotent(
         })?;
     let partitioning = (!candidates.is_explicit).then_some(KeyPartitioning {
         assumed_partitions: partition_count,
-         current_partitions,
+        current_partitions,
         continues_sequence,
     });
-    let checked =
-        gateway.check_admitted(row, partition, batch, ack_policy, memory, BatchSource::Client(partitioning))?;
+    let checked = gateway.check_admitted(
+        row,
+        partition,
+        batch,
+        ack_policy,
+        memory,
+        BatchSource::Client(partitioning),
+    )?;
     gateway.finish_publish(gateway.enqueue(checked).await?).await.map_err(map_partitions_changed)
 }
 

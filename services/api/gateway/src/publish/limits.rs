@@ -52,7 +52,9 @@ mod tests {
     use super::*;
 
     fn limits(setting: &str, source: BatchSource, feature_level: u32) -> Limits {
-        limits_from_labels(&[(MESSAGE_BYTES_LABEL.to_owned(), setting.to_owned())].into(), source, || feature_level)
+        limits_from_labels(&[(MESSAGE_BYTES_LABEL.to_owned(), setting.to_owned())].into(), source, || {
+            feature_level
+        })
     }
 
     #[test]

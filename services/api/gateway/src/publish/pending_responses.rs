@@ -335,7 +335,10 @@ mod tests {
         let _pending = deadlines.insert(ExpiryCounter(expired_count.clone()), soon);
         for _ in 0..10 * HEAP_CLEANUP_ENTRIES {
             drop(
-                deadlines.insert(ExpiryCounter(expired_count.clone()), soon + Duration::from_secs(1)).lock().take(),
+                deadlines
+                    .insert(ExpiryCounter(expired_count.clone()), soon + Duration::from_secs(1))
+                    .lock()
+                    .take(),
             );
             assert_eq!(deadlines.earliest_deadline(), Some(soon));
             assert!(deadlines.heap.len() <= 2 * HEAP_CLEANUP_ENTRIES);

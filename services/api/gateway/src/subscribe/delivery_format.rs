@@ -124,7 +124,12 @@ impl DeliveryFormat {
     ///
     /// # Errors
     /// Fails if the batch is damaged.
-    pub fn split(self, lane: Lane, batch: LaneBatch, first_offset: Offset) -> Result<BatchSplitter, BatchError> {
+    pub fn split(
+        self,
+        lane: Lane,
+        batch: LaneBatch,
+        first_offset: Offset,
+    ) -> Result<BatchSplitter, BatchError> {
         let epoch = BatchView::new(&batch.batch)?.partition_leader_epoch();
         let mut records = decode(batch.batch, &Limits::STORED)?;
         let info = *records.info();
@@ -246,8 +251,8 @@ impl BatchSplitter {
         if let Some(producer) = self.info.producer {
             // Batches have far fewer events than `u32::MAX`.
             let preceding_events = u32::try_from(first_offset.0 - self.base_offset.0).unwrap_or(u32::MAX);
-            builder =
-                builder.with_producer(Producer { sequence: producer.sequence.plus(preceding_events), ..producer });
+            builder = builder
+                .with_producer(Producer { sequence: producer.sequence.plus(preceding_events), ..producer });
         }
         // An event larger than the message limit is sent alone. The reader either accepts it or gets a gRPC error that
         // states its size.
@@ -269,7 +274,13 @@ impl BatchSplitter {
             let batch = stamped(batch, first_offset, self.epoch);
             batch_response(
                 self.lane,
-                LaneBatch { base_offset: first_offset, event_count, hlc: self.hlc, batch, transaction_status: Default::default() },
+                LaneBatch {
+                    base_offset: first_offset,
+                    event_count,
+                    hlc: self.hlc,
+                    batch,
+                    transaction_status: Default::default(),
+                },
                 first_offset,
             )
         }))

@@ -73,7 +73,8 @@ fn splits_large_batch_preserving_events_and_offsets() {
         let stored_batch = lane_batch(7000, 1000, codec);
         let delivery_format = delivery_format(2 << 20, Format::Unspecified);
         for first_index in [0, 1, 4321, 6999] {
-            let parts = delivery_format.split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index)).unwrap();
+            let parts =
+                delivery_format.split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index)).unwrap();
             assert!(parts.memory_bytes() <= delivery_format.split_memory_bound(&stored_batch));
             let (mut next, mut sizes) = (first_index as u32, Vec::new());
             for part in parts {
@@ -202,18 +203,25 @@ fn skips_superseded_events_and_preserves_offsets() {
         let mut newest = NewestByKey::from_request(&start, &ByteBudget::new(1 << 20)).unwrap().unwrap();
         for (number, after) in superseded.iter().zip(100..) {
             newest
-                .should_deliver(&event(*number, 10), EventPosition::new(u64::MAX, LANE, BASE_OFFSET.plus(after)))
+                .should_deliver(
+                    &event(*number, 10),
+                    EventPosition::new(u64::MAX, LANE, BASE_OFFSET.plus(after)),
+                )
                 .unwrap();
         }
-        let mut parts =
-            delivery_format(0, format).split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into())).unwrap();
+        let mut parts = delivery_format(0, format)
+            .split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into()))
+            .unwrap();
         parts.filter_superseded(&mut newest).unwrap();
         parts
     };
     for first_index in [0, 5, 99] {
         let expected: Vec<u32> = (first_index..100).filter(|number| !superseded.contains(number)).collect();
         let parts = filtered_parts(Format::Unspecified, first_index);
-        assert_eq!((parts.delivered_count(), parts.delivers_all()), (expected.len() as u64, first_index == 99));
+        assert_eq!(
+            (parts.delivered_count(), parts.delivers_all()),
+            (expected.len() as u64, first_index == 99)
+        );
         let (mut next, mut delivered) = (BASE_OFFSET.0 + u64::from(first_index), Vec::new());
         for part in parts {
             match part.unwrap().response {
@@ -230,7 +238,8 @@ fn skips_superseded_events_and_preserves_offsets() {
                 other => panic!("{other:?}"),
             }
         }
-        let expected_events = expected.iter().map(|number| (BASE_OFFSET.plus((*number).into()), event(*number, 10)));
+        let expected_events =
+            expected.iter().map(|number| (BASE_OFFSET.plus((*number).into()), event(*number, 10)));
         assert_eq!((next, delivered), (BASE_OFFSET.0 + 100, expected_events.collect()));
 
         let mut offsets = Vec::new();
@@ -251,7 +260,13 @@ fn sends_oversized_event_alone() {
         builder.push(&event(number, bytes)).unwrap();
     }
     let batch = stamped(builder.build().unwrap(), BASE_OFFSET, EPOCH);
-    let stored_batch = LaneBatch { base_offset: BASE_OFFSET, event_count: 4, hlc: 0, batch, transaction_status: Default::default() };
+    let stored_batch = LaneBatch {
+        base_offset: BASE_OFFSET,
+        event_count: 4,
+        hlc: 0,
+        batch,
+        transaction_status: Default::default(),
+    };
     for format in [Format::Unspecified, Format::Events] {
         let parts = delivery_format(0, format).split(LANE, stored_batch.clone(), BASE_OFFSET).unwrap();
         let summary = parts.map(|part| {
@@ -289,8 +304,12 @@ fn empty_event_costs_credit() {
 #[test]
 fn rejects_small_message_limit_and_unknown_format() {
     let error_for = |start: v1::SubscribeStart| DeliveryFormat::from_request(&start).unwrap_err();
-    let small_limit_error = error_for(v1::SubscribeStart { max_message_bytes: 1 << 20, ..Default::default() });
-    assert_eq!((small_limit_error.reason, small_limit_error.metadata["least"].as_str()), (Reason::InvalidArgument, "2097152"));
+    let small_limit_error =
+        error_for(v1::SubscribeStart { max_message_bytes: 1 << 20, ..Default::default() });
+    assert_eq!(
+        (small_limit_error.reason, small_limit_error.metadata["least"].as_str()),
+        (Reason::InvalidArgument, "2097152")
+    );
     let unknown_format_error = error_for(v1::SubscribeStart { format: 99, ..Default::default() });
     assert_eq!(unknown_format_error.reason, Reason::InvalidArgument);
 }

@@ -54,24 +54,27 @@ impl DeliveryTracker {
     /// metric.
     pub fn record_sent(self, subscribed_at: Timestamp, clock: &dyn Clock, metrics: &Metrics) {
         let now = clock.now();
-        for TrackedBatch { hlc, base_offset, first_delivered, events: event_count, traced_batch } in self.batches {
+        for TrackedBatch { hlc, base_offset, first_delivered, events: event_count, traced_batch } in
+            self.batches
+        {
             let published_at = hlc.time();
             let age = Duration::from_millis(now.0.saturating_sub(published_at.0));
             let latency = (published_at >= subscribed_at).then_some(age);
-            let is_traced = self.traces.as_ref().zip(traced_batch).is_some_and(|((traces, delivery_start), batch)| {
-                traces.record(CompletedStep {
-                    step: Step::Deliver,
-                    lane: self.lane,
-                    base_offset,
-                    event_count,
-                    batch,
-                    from_offset: first_delivered,
-                    not_before: self.not_before,
-                    started_at: *delivery_start,
-                    duration: delivery_start.elapsed().unwrap_or_default(),
-                    latency,
-                })
-            });
+            let is_traced =
+                self.traces.as_ref().zip(traced_batch).is_some_and(|((traces, delivery_start), batch)| {
+                    traces.record(CompletedStep {
+                        step: Step::Deliver,
+                        lane: self.lane,
+                        base_offset,
+                        event_count,
+                        batch,
+                        from_offset: first_delivered,
+                        not_before: self.not_before,
+                        started_at: *delivery_start,
+                        duration: delivery_start.elapsed().unwrap_or_default(),
+                        latency,
+                    })
+                });
             if let Some(latency) = latency.filter(|_| !is_traced) {
                 metrics.end_to_end_seconds.observe(latency.as_secs_f64(), None, None);
             }
@@ -144,7 +147,13 @@ mod tests {
         );
         let recorder = recorder.0.lock();
         let first_step = &recorder[0];
-        assert_eq!((first_step.step, first_step.base_offset, first_step.from_offset), (Step::Deliver, Offset(0), Offset(1)));
-        assert_eq!((first_step.not_before, first_step.latency), (Some(Timestamp(7)), Some(Duration::from_secs(1))));
+        assert_eq!(
+            (first_step.step, first_step.base_offset, first_step.from_offset),
+            (Step::Deliver, Offset(0), Offset(1))
+        );
+        assert_eq!(
+            (first_step.not_before, first_step.latency),
+            (Some(Timestamp(7)), Some(Duration::from_secs(1)))
+        );
     }
 }

@@ -61,11 +61,13 @@ impl LaneMerge {
         (self.partition_count, self.origin_count) = (partitions, origins.len());
         self.first_added_partition = past_partition_counts.last().copied();
         let is_history_complete = past_partition_counts.len() < MAX_PARTITION_HISTORY;
-        self.family_modulus = if is_history_complete { past_partition_counts.iter().copied().fold(partitions, gcd) } else { 1 };
+        self.family_modulus =
+            if is_history_complete { past_partition_counts.iter().copied().fold(partitions, gcd) } else { 1 };
         self.merge_horizons.clear();
         let previous_heads: LaneFamily = std::mem::take(&mut self.families).into_values().flatten().collect();
         for &origin in origins {
-            let is_restored = origins.iter().any(|other_lane| other_lane.region == origin.region && *other_lane != origin);
+            let is_restored =
+                origins.iter().any(|other_lane| other_lane.region == origin.region && *other_lane != origin);
             if past_partition_counts.is_empty() && !is_restored {
                 continue;
             }
@@ -169,7 +171,8 @@ impl LaneMerge {
         }
         let key = self.family_key(lane);
         if let Some(head) = self.families.get_mut(&key).and_then(|family| family.get_mut(&lane)) {
-            let hlc = batches.get(released_count).or(batches.last()).map_or(Hlc::ZERO, |batch| Hlc(batch.hlc));
+            let hlc =
+                batches.get(released_count).or(batches.last()).map_or(Hlc::ZERO, |batch| Hlc(batch.hlc));
             *head = LaneHead { hlc: head.hlc.max(hlc), is_held_back: released_count < batches.len() };
         }
         released_count

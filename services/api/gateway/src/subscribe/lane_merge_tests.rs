@@ -71,7 +71,8 @@ fn waits_only_for_lanes_that_share_keys() {
 
 #[test]
 fn delivers_older_incarnation_first_regardless_of_hlc() {
-    let (mut merge, old_lane, restored_lane) = (merge(&[US, RESTORED_US], 2, &[]), lane(US, 0), lane(RESTORED_US, 0));
+    let (mut merge, old_lane, restored_lane) =
+        (merge(&[US, RESTORED_US], 2, &[]), lane(US, 0), lane(RESTORED_US, 0));
     assert_eq!(release(&mut merge, old_lane, &[9], &[restored_lane]), 1);
     assert_eq!(release(&mut merge, restored_lane, &[1], &[old_lane]), 0);
     assert_eq!(release(&mut merge, restored_lane, &[1], &[lane(US, 1)]), 1);
@@ -92,7 +93,8 @@ fn stops_at_horizon_and_resumes_on_next_increase() {
 fn open_transaction_holds_back_only_later_batches() {
     let (mut merge, old_lane, added_lane) = (merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
     assert_eq!(
-        merge.release(added_lane, &batches(&[1, 9]), usize::MAX, |other| (other == old_lane).then_some(hlc_at(5))),
+        merge.release(added_lane, &batches(&[1, 9]), usize::MAX, |other| (other == old_lane)
+            .then_some(hlc_at(5))),
         1
     );
 }

@@ -29,7 +29,8 @@ pub(crate) async fn latest_with_open_transactions(
     let local_origin = gateway.host().local_origin();
     // Query every shard of this region, because other nodes may know of added partitions that this node does not.
     let state = gateway.catalog().state();
-    let current_shards = state.region(local_origin.region).into_iter().flat_map(|region| region.shards_of(local_origin));
+    let current_shards =
+        state.region(local_origin.region).into_iter().flat_map(|region| region.shards_of(local_origin));
     let (local_shards, mirrored): (BTreeSet<ShardId>, BTreeSet<ShardId>) = gateway
         .reads()
         .shards_of_stream(row)
@@ -40,7 +41,8 @@ pub(crate) async fn latest_with_open_transactions(
     let (mut cursor, mut open_transactions) = (Cursor::start(row.id), Vec::new());
     for extent in confirmed.into_iter().chain(mirrored) {
         cursor.set(extent.lane.origin, extent.lane.partition, extent.end);
-        open_transactions.extend(gateway.reads().blocked_at(&extent).map(|blocked_offset| (extent.lane, blocked_offset)));
+        open_transactions
+            .extend(gateway.reads().blocked_at(&extent).map(|blocked_offset| (extent.lane, blocked_offset)));
     }
     Ok((cursor, open_transactions))
 }

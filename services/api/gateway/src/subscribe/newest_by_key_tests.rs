@@ -37,7 +37,13 @@ impl LaneLog {
             }
             let event_count = builder.events();
             let batch = stamped(builder.build().unwrap(), base_offset, LogEpoch(1));
-            batches.push(LaneBatch { base_offset, event_count, hlc, batch, transaction_status: Default::default() });
+            batches.push(LaneBatch {
+                base_offset,
+                event_count,
+                hlc,
+                batch,
+                transaction_status: Default::default(),
+            });
         }
         Self { lane, batches, events: event_count }
     }
@@ -87,13 +93,19 @@ fn applying_delivered_events_yields_final_state() {
             let (mut stored_counts, mut already_read) = (Vec::new(), Vec::new());
             for (log, read) in logs.iter().zip(&read) {
                 let read = Offset(*read as u64);
-                let fully_read_count = log.batches.iter().take_while(|batch| batch.next_offset() <= read).count();
+                let fully_read_count =
+                    log.batches.iter().take_while(|batch| batch.next_offset() <= read).count();
                 let (read_batches, unread_batches) = log.batches.split_at(fully_read_count);
                 already_read.extend(read_batches.iter().map(|batch| (log.lane, batch)));
                 let partly_read = unread_batches.iter().take_while(|batch| batch.base_offset < read).count();
                 let unread_batches = &unread_batches[..rng.random_range(partly_read..=unread_batches.len())];
                 unread_batches.iter().for_each(|batch| newest.index_batch(log.lane, batch.clone()).unwrap());
-                stored_counts.push(unread_batches.last().or(read_batches.last()).map_or(0, |batch| batch.next_offset().0 as usize));
+                stored_counts.push(
+                    unread_batches
+                        .last()
+                        .or(read_batches.last())
+                        .map_or(0, |batch| batch.next_offset().0 as usize),
+                );
             }
             let record = |expected_newest: &mut BTreeMap<Bytes, EventPosition>,
                           (position, event): &(EventPosition, Event)| {
@@ -120,7 +132,8 @@ fn applying_delivered_events_yields_final_state() {
                 let (position, event) = stored;
                 if let Some(since) = newest.required_lookback(position.hlc) {
                     let lookback_batches = already_read.iter().filter(|(_, batch)| Hlc(batch.hlc) >= since);
-                    lookback_batches.for_each(|(lane, batch)| newest.index_batch(*lane, (*batch).clone()).unwrap());
+                    lookback_batches
+                        .for_each(|(lane, batch)| newest.index_batch(*lane, (*batch).clone()).unwrap());
                     newest.set_indexed_since(since);
                     assert_eq!(newest.required_lookback(position.hlc), None);
                 }
@@ -130,7 +143,10 @@ fn applying_delivered_events_yields_final_state() {
                     starts_empty && was_stored && event.key.is_some() && event.value.is_none();
                 assert_eq!(is_delivered, is_latest && !is_old_tombstone, "seed {seed}: {stored:?}");
                 if let Some(key) = event.key.as_ref().filter(|_| is_delivered && was_stored) {
-                    assert!(delivered_keys.insert(key.clone()), "seed {seed}: {key:?} comes twice of what was held");
+                    assert!(
+                        delivered_keys.insert(key.clone()),
+                        "seed {seed}: {key:?} comes twice of what was held"
+                    );
                 }
                 if is_delivered {
                     apply(event, &mut key_values);
@@ -157,7 +173,10 @@ fn keys_reserve_and_release_budget() {
     let (full_index, error) = fill();
     assert_eq!(error.reason, Reason::InvalidArgument);
     assert!(error.message.contains("limits.latest_by_key_bytes"), "{error}");
-    assert_eq!((full_index.newest_positions.len() as u64, budget.used_bytes()), (BUDGET_BYTES / BYTES_PER_KEY, BUDGET_BYTES));
+    assert_eq!(
+        (full_index.newest_positions.len() as u64, budget.used_bytes()),
+        (BUDGET_BYTES / BYTES_PER_KEY, BUDGET_BYTES)
+    );
     assert!(fill().0.newest_positions.is_empty(), "the first has it all");
     drop(full_index);
     assert_eq!(budget.used_bytes(), 0);

@@ -90,7 +90,8 @@ mod tests {
     fn successful_read_resets_repair_timeout() {
         let (mut repairs, start) = (PendingRepairs::default(), Instant::now());
         assert!(
-            repairs.record_damage(lane(1), start) && repairs.record_damage(lane(2), start + DAMAGE_RETRY_INTERVAL)
+            repairs.record_damage(lane(1), start)
+                && repairs.record_damage(lane(2), start + DAMAGE_RETRY_INTERVAL)
         );
         assert_eq!(repairs.next_retry_at(), Some(start + DAMAGE_RETRY_INTERVAL));
         repairs.clear(lane(1));

@@ -172,7 +172,8 @@ impl ReadPlan {
     pub fn shard(&self, lane: Lane) -> Option<ShardId> {
         let (shards, followed_partitions) = self.origins.get(&lane.origin)?;
         let is_selected = self.partition_filter.is_empty() || self.partition_filter.contains(&lane.partition);
-        let is_followed = lane.stream == self.cursor.stream && lane.partition.0 < *followed_partitions && is_selected;
+        let is_followed =
+            lane.stream == self.cursor.stream && lane.partition.0 < *followed_partitions && is_selected;
         let no = shard_of(lane.stream, lane.partition, *shards);
         is_followed.then_some(ShardId { origin: lane.origin, no })
     }
@@ -291,7 +292,9 @@ impl ReadPlan {
                 // The next read starts at this gap and reports it.
                 break;
             }
-            if batch.base_offset > next && (has_known_start || batch.transaction_status == TransactionStatus::Unknown) {
+            if batch.base_offset > next
+                && (has_known_start || batch.transaction_status == TransactionStatus::Unknown)
+            {
                 new_batches.gap = Some(Gap { first_offset: next, next_offset: batch.base_offset });
             }
             let first_new_offset = batch.base_offset.max(next);
@@ -319,7 +322,9 @@ impl ReadPlan {
     /// Records whether a read hit an open transaction.
     pub fn update_blocked(&mut self, lane: Lane, stored: &[LaneBatch]) {
         match stored.iter().find(|batch| batch.transaction_status == TransactionStatus::Open) {
-            Some(open_batch) => self.blocked_lanes.insert(lane, (open_batch.base_offset, Hlc(open_batch.hlc))),
+            Some(open_batch) => {
+                self.blocked_lanes.insert(lane, (open_batch.base_offset, Hlc(open_batch.hlc)))
+            }
             None => self.blocked_lanes.remove(&lane),
         };
     }

@@ -30,7 +30,12 @@ fn plan(partitions: u32) -> ReadPlan {
 }
 
 fn remote_replicas(leader: Option<NodeId>, others: &[NodeId]) -> ReadableReplicas {
-    ReadableReplicas { is_locally_readable: false, leader, live_peers: others.to_vec(), members: others.to_vec() }
+    ReadableReplicas {
+        is_locally_readable: false,
+        leader,
+        live_peers: others.to_vec(),
+        members: others.to_vec(),
+    }
 }
 
 fn local_replica() -> ReadableReplicas {
@@ -38,7 +43,13 @@ fn local_replica() -> ReadableReplicas {
 }
 
 fn batch(base: u64, event_count: u32) -> LaneBatch {
-    LaneBatch { base_offset: Offset(base), event_count, hlc: 1, batch: Bytes::new(), transaction_status: Default::default() }
+    LaneBatch {
+        base_offset: Offset(base),
+        event_count,
+        hlc: 1,
+        batch: Bytes::new(),
+        transaction_status: Default::default(),
+    }
 }
 
 fn first_offsets(new_batches: &NewBatches) -> Vec<u64> {
@@ -147,7 +158,10 @@ fn unreadable_lane_is_retried_and_not_caught_up() {
     plan.mark_behind(lane(0));
     assert!(!plan.has_due_lanes() && !plan.has_caught_up());
     plan.requeue(lane(0));
-    assert_eq!(plan.next_read().map(|due| (due.from_offset, due.source)), Some((Offset(0), ReadSource::Local)));
+    assert_eq!(
+        plan.next_read().map(|due| (due.from_offset, due.source)),
+        Some((Offset(0), ReadSource::Local))
+    );
     plan.mark_behind(lane(0));
     // The source changes in the meantime. The lane is read once the new source confirms.
     let _ = plan.update_source(shard(0), &remote_replicas(Some(B), &[B]));
@@ -304,7 +318,12 @@ impl RegionModel {
         };
         let live_peers: Vec<NodeId> = set.iter().filter_map(node).collect();
         let leader = set.first().and_then(node);
-        ReadableReplicas { is_locally_readable: set.contains(&ReadSource::Local), leader, members: live_peers.clone(), live_peers }
+        ReadableReplicas {
+            is_locally_readable: set.contains(&ReadSource::Local),
+            leader,
+            members: live_peers.clone(),
+            live_peers,
+        }
     }
 
     fn serves(&self, source: ReadSource, shard: ShardId) -> bool {
@@ -355,7 +374,8 @@ impl RegionModel {
             return true;
         }
         let stored = &self.published_batches[&partition][..self.batch_count(due.source, partition)];
-        let first = stored.iter().position(|batch| batch.next_offset() > due.from_offset).unwrap_or(stored.len());
+        let first =
+            stored.iter().position(|batch| batch.next_offset() > due.from_offset).unwrap_or(stored.len());
         let read = &stored[first.saturating_sub(overlap)..(first + batches).min(stored.len())];
         let (read, end) = (read.to_vec(), self.end(due.source, partition));
         let new_batches = self.plan.apply_read(due.lane, read, end);
@@ -463,7 +483,9 @@ fn blocked_reader_catches_up_and_gets_gap_after_skip() {
     assert!(plan.has_caught_up(), "the end that the first read showed is out of reach");
     assert_eq!(plan.blocked_lanes().collect::<Vec<_>>(), [(lane(0), Offset(3), Hlc(1))]);
 
-    let skipped = || vec![LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) }];
+    let skipped = || {
+        vec![LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) }]
+    };
     plan.update_blocked(lane(0), &skipped());
     assert_eq!(
         plan.apply_read(lane(0), skipped(), Offset(9)).gap,

@@ -89,8 +89,12 @@ impl ResponsePacker {
         }
         let old_len = self.buffer.len();
         let whole_ranges = batches.iter().map_while(BatchSelection::whole_range);
-        let copied =
-            stream_readers.copy_cached(key, whole_ranges, MAX_CHUNK_BYTES.saturating_sub(old_len), &mut self.buffer);
+        let copied = stream_readers.copy_cached(
+            key,
+            whole_ranges,
+            MAX_CHUNK_BYTES.saturating_sub(old_len),
+            &mut self.buffer,
+        );
         self.expected_bytes = self.expected_bytes.saturating_sub(self.buffer.len() - old_len);
         copied
     }

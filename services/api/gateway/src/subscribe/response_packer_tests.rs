@@ -39,7 +39,13 @@ fn random_batches(rng: &mut StdRng) -> Vec<LaneBatch> {
         let base_offset = batches.last().map_or(Offset(0), LaneBatch::next_offset);
         let event_count = builder.events();
         let batch = stamped(builder.build().unwrap(), base_offset, LogEpoch(1));
-        batches.push(LaneBatch { base_offset, event_count, hlc, batch, transaction_status: Default::default() });
+        batches.push(LaneBatch {
+            base_offset,
+            event_count,
+            hlc,
+            batch,
+            transaction_status: Default::default(),
+        });
     }
     batches
 }
@@ -75,7 +81,8 @@ fn encode_shared(
     batches: &[LaneBatch],
 ) -> (ReaderOutput, usize) {
     let form = format.shared_form().map(|form| (LANE, form));
-    let selections: Vec<_> = batches.iter().map(|batch| BatchSelection::Deliver(batch.clone(), batch.base_offset)).collect();
+    let selections: Vec<_> =
+        batches.iter().map(|batch| BatchSelection::Deliver(batch.clone(), batch.base_offset)).collect();
     let mut packer = ResponsePacker::default();
     packer.start_lane(BytePermit::default(), batches.iter().map(|batch| batch.batch.len()).sum());
     let (mut sent_bytes, mut credit, mut index, mut encoded_batches) = (Vec::new(), 0, 0, 0);
@@ -114,7 +121,8 @@ fn readers_with_same_format_share_encoded_responses() {
     ];
     for seed in 0..20 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (stream_readers, batches) = (SharedReaders::default().register_reader(LANE.stream), random_batches(&mut rng));
+        let (stream_readers, batches) =
+            (SharedReaders::default().register_reader(LANE.stream), random_batches(&mut rng));
         let mut readers: Vec<_> = formats.iter().cycle().take(16).map(|format| (*format, 0)).collect();
         let (mut total_batches, mut encoded_batches) = (0, 0);
         for end in 1..=batches.len() {
@@ -125,7 +133,8 @@ fn readers_with_same_format_share_encoded_responses() {
                 let new_batches = &batches[std::mem::replace(next, end)..end];
                 let (output, self_encoded) = encode_shared(&stream_readers, *format, new_batches);
                 assert_eq!(output, encode_alone(*format, new_batches), "seed {seed}");
-                (total_batches, encoded_batches) = (total_batches + new_batches.len(), encoded_batches + self_encoded);
+                (total_batches, encoded_batches) =
+                    (total_batches + new_batches.len(), encoded_batches + self_encoded);
             }
         }
         // A quarter of the readers encode everything, and every reader encodes the large batches.

@@ -464,7 +464,11 @@ impl Subscription {
             if time.is_some() { self.missing_locally(time).await } else { MissingHistory::default() };
         for Extent { lane, start, offset_at_time, .. } in extents {
             // If the offset is past the lane's start, this region has older events and need not look elsewhere.
-            let start_offset = if offset_at_time == start { missing_history.reader_start(lane, start) } else { offset_at_time };
+            let start_offset = if offset_at_time == start {
+                missing_history.reader_start(lane, start)
+            } else {
+                offset_at_time
+            };
             cursor.set(lane.origin, lane.partition, start_offset);
         }
         self.plan.start_at(cursor);

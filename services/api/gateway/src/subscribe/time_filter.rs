@@ -22,7 +22,9 @@ impl BatchSelection {
     /// Returns the batch's offset range `[base, next)` if it is delivered in full.
     pub fn whole_range(&self) -> Option<(Offset, Offset)> {
         match self {
-            Self::Deliver(batch, first) if *first == batch.base_offset => Some((batch.base_offset, batch.next_offset())),
+            Self::Deliver(batch, first) if *first == batch.base_offset => {
+                Some((batch.base_offset, batch.next_offset()))
+            }
             Self::Deliver(..) | Self::Skipped { .. } => None,
         }
     }
@@ -35,7 +37,8 @@ impl TimeFilter {
 
     /// Returns whether a batch may contain matching events, judging by its header.
     fn may_match_batch(self, batch: &[u8]) -> bool {
-        let max_timestamp = BatchView::new(batch).ok().and_then(|view| u64::try_from(view.max_timestamp()).ok());
+        let max_timestamp =
+            BatchView::new(batch).ok().and_then(|view| u64::try_from(view.max_timestamp()).ok());
         // Without a maximum timestamp, the reader must check the events itself. A damaged batch is reported later.
         max_timestamp.is_none_or(|max_timestamp| self.matches(Timestamp(max_timestamp)))
     }

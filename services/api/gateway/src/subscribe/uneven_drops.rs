@@ -42,7 +42,11 @@ pub(crate) async fn unevenly_dropped_lanes(
 
 /// Records in the catalog the trim times that [`unevenly_dropped_lanes`] needs. Must be called before the events are
 /// dropped.
-pub async fn record_uneven_trim(gateway: &Gateway, row: &StreamRow, trim_cursor: &Cursor) -> Result<(), ApiError> {
+pub async fn record_uneven_trim(
+    gateway: &Gateway,
+    row: &StreamRow,
+    trim_cursor: &Cursor,
+) -> Result<(), ApiError> {
     let shards = gateway.reads().shards_of_stream(row);
     let mut extents =
         gateway.reads().reachable_extents(row.id, shards, None, Duration::ZERO).await?.responses.concat();
@@ -51,8 +55,11 @@ pub async fn record_uneven_trim(gateway: &Gateway, row: &StreamRow, trim_cursor:
     for extent in &mut extents {
         let (lane, end) = (extent.lane, extent.end);
         let trim_offset = trim_cursor.next(lane.origin, lane.partition).min(end);
-        if trim_offset > extent.start && stored_lanes.iter().any(|other_lane| share_keys(row, lane, *other_lane)) {
-            newest_dropped.extend(hlc_at(gateway, lane, Offset(trim_offset.0 - 1)).await?.map(|hlc| (lane, hlc)));
+        if trim_offset > extent.start
+            && stored_lanes.iter().any(|other_lane| share_keys(row, lane, *other_lane))
+        {
+            newest_dropped
+                .extend(hlc_at(gateway, lane, Offset(trim_offset.0 - 1)).await?.map(|hlc| (lane, hlc)));
         }
         extent.start = extent.start.max(trim_offset);
     }
@@ -74,12 +81,17 @@ async fn with_older_survivors(
     let mut oldest_retained: Vec<(Lane, Hlc)> = Vec::new();
     for extent in extents {
         let first_retained = extent.start.max(gateway.reads().first_untrimmed(extent.lane));
-        if first_retained < extent.end && newest_dropped.keys().any(|lane| share_keys(row, *lane, extent.lane)) {
-            oldest_retained.extend(hlc_at(gateway, extent.lane, first_retained).await?.map(|hlc| (extent.lane, hlc)));
+        if first_retained < extent.end
+            && newest_dropped.keys().any(|lane| share_keys(row, *lane, extent.lane))
+        {
+            oldest_retained
+                .extend(hlc_at(gateway, extent.lane, first_retained).await?.map(|hlc| (extent.lane, hlc)));
         }
     }
     newest_dropped.retain(|lane, dropped_hlc| {
-        oldest_retained.iter().any(|(other_lane, hlc)| *hlc < *dropped_hlc && share_keys(row, *lane, *other_lane))
+        oldest_retained
+            .iter()
+            .any(|(other_lane, hlc)| *hlc < *dropped_hlc && share_keys(row, *lane, *other_lane))
     });
     Ok(newest_dropped)
 }

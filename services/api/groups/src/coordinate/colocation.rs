@@ -75,7 +75,8 @@ async fn check_increase_passed(
     let origin_ends = ends_at_origins(manager, &row).await;
     let extents = manager.reads().extents(row.id, manager.reads().shards_of_stream(&row), None).await.ok()?;
     // A region that was cut off applies an increase late, so each origin has its own time of increase.
-    let origins: BTreeSet<Origin> = extents.iter().map(|extent| extent.lane.origin).chain([local_origin]).collect();
+    let origins: BTreeSet<Origin> =
+        extents.iter().map(|extent| extent.lane.origin).chain([local_origin]).collect();
     for origin in origins {
         let mut cursor = Cursor::start(committed_cursor.stream);
         for extent in &extents {
@@ -88,7 +89,8 @@ async fn check_increase_passed(
                 let is_stalled = extent.last_stable_offset < extent.end
                     && origin.region != local_origin.region
                     && !origin_ends.contains_key(&lane)
-                    && manager.next_visible_offset(extent, next.max(extent.start)).await >= extent.last_stable_offset;
+                    && manager.next_visible_offset(extent, next.max(extent.start)).await
+                        >= extent.last_stable_offset;
                 cursor.set(origin, partition, if is_stalled { extent.end } else { next });
             }
         }

@@ -47,9 +47,12 @@ impl GroupCall<'_> {
                 allow_rewind: request.may_go_back,
             };
             let now = self.manager.clock().now();
-            let (lost_partitions, changed_partitions) = group.commit(&request.member, commit, self.partition_count, now);
-            let rows: Vec<_> =
-                changed_partitions.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
+            let (lost_partitions, changed_partitions) =
+                group.commit(&request.member, commit, self.partition_count, now);
+            let rows: Vec<_> = changed_partitions
+                .iter()
+                .filter_map(|partition| group.positions_row(&self.id, *partition))
+                .collect();
             if !rows.is_empty() {
                 state.last_write_ticket = self.coordinator.writer.enqueue(rows);
             }
@@ -82,8 +85,10 @@ impl GroupCall<'_> {
             }
             let commit = Commit { owned_epochs: &[], cursor: &cursor, notes: &metadata, allow_rewind: true };
             let changed_partitions = group.store_positions(commit, |_| true, self.manager.clock().now());
-            let rows =
-                changed_partitions.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
+            let rows = changed_partitions
+                .iter()
+                .filter_map(|partition| group.positions_row(&self.id, *partition))
+                .collect();
             if !existed {
                 self.coordinator.persist_group(&self.id, &mut state, &self.cell);
             }
@@ -143,12 +148,13 @@ fn check_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), A
 
 /// Converts the group's committed positions to API messages.
 pub(super) fn committed_positions(group: &Group) -> Vec<v1::CommittedLane> {
-    let to_message =
-        |CommittedPosition { lane, next_offset, committed_at, note }: CommittedPosition<'_>| v1::CommittedLane {
+    let to_message = |CommittedPosition { lane, next_offset, committed_at, note }: CommittedPosition<'_>| {
+        v1::CommittedLane {
             lane: Some(lane.into()),
             next: next_offset.0,
             committed_ms: committed_at.0,
             note: note.to_owned(),
-        };
+        }
+    };
     group.committed_lanes().map(to_message).collect()
 }

@@ -42,11 +42,15 @@ impl GroupCall<'_> {
             state.active_region
         };
         let group_record = self.manager.find_group(&self.id).await?;
-        let is_deleted_or_missing = group_record.as_ref().is_none_or(|group_record| group_record.stored.deleted);
+        let is_deleted_or_missing =
+            group_record.as_ref().is_none_or(|group_record| group_record.stored.deleted);
         if is_deleted_or_missing && let ActiveRegion::Remote(region, _) = active_region {
             // If no log has the group, its rows are either still being mirrored or were removed after a deletion.
-            let status =
-                if group_record.is_none() { self.manager.group_status_in(region, &self.id).await } else { None };
+            let status = if group_record.is_none() {
+                self.manager.group_status_in(region, &self.id).await
+            } else {
+                None
+            };
             if status.is_none_or(|status| !status.is_active) {
                 let mut state = self.state()?;
                 state.term = state.term.max(group_record.map_or(0, |group_record| group_record.term()));
@@ -55,7 +59,8 @@ impl GroupCall<'_> {
             return Ok(());
         }
         let Some(group_record) = group_record else { return Ok(()) };
-        let (local_region, region) = (self.manager.host().local_origin().region, group_record.shard.origin.region);
+        let (local_region, region) =
+            (self.manager.host().local_origin().region, group_record.shard.origin.region);
         match active_region {
             ActiveRegion::Local if region != local_region => {
                 let mut state = self.state()?;
@@ -89,9 +94,10 @@ impl GroupCall<'_> {
                 if !may_take_over(&*self.state()?) {
                     return Ok(());
                 }
-                let positions = self.manager.scan_prefix(self.id.positions_prefix(), group_record.shard).await?;
-                let mut group =
-                    Group::from_rows(&group_record.stored, &positions, Instant::now()).ok_or_else(not_leader)?;
+                let positions =
+                    self.manager.scan_prefix(self.id.positions_prefix(), group_record.shard).await?;
+                let mut group = Group::from_rows(&group_record.stored, &positions, Instant::now())
+                    .ok_or_else(not_leader)?;
                 let mut queue_state = Box::pin(self.load_queue(&group, group_record.shard)).await?;
                 let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
                 self.apply_partition_increase(&mut group);

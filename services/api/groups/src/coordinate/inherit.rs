@@ -38,7 +38,9 @@ impl GroupCall<'_> {
                 && previous_group.queue.is_some() == is_queue
                 && [v1::GroupScope::Unspecified, previous_group.scope()].contains(&scope)
         };
-        let Some(previous_group) = self.find_predecessor_group().await?.filter(is_compatible) else { return Ok(()) };
+        let Some(previous_group) = self.find_predecessor_group().await?.filter(is_compatible) else {
+            return Ok(());
+        };
         self.check_regions_before_start(previous_group.scope() == v1::GroupScope::Global).await?;
 
         let mut state = self.state()?;

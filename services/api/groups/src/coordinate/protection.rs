@@ -30,7 +30,8 @@ impl GroupCall<'_> {
     /// Rejects the deletion of a protected group.
     pub(super) fn check_unprotected(&self, group: Option<&Group>) -> Result<(), ApiError> {
         let Some(group) = group.filter(|group| group.deletion_protection) else { return Ok(()) };
-        let (catalog, local_region) = (self.manager.catalog().state(), self.manager.host().local_origin().region);
+        let (catalog, local_region) =
+            (self.manager.catalog().state(), self.manager.host().local_origin().region);
         let message = unprotect_hint(&catalog, &self.id, group.queue.is_some(), local_region);
         Err(ApiError::new(Reason::CatalogRefused, message).with("group", &self.id.name))
     }

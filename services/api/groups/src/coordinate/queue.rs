@@ -62,13 +62,15 @@ impl GroupCall<'_> {
         let state = self.state()?;
         let is_global = state.group.as_ref().is_some_and(|group| group.is_global);
         let last_poll = state.queue_state.as_ref().and_then(|queue_state| queue_state.queue.last_poll());
-        Ok(is_global && last_poll.is_some_and(|(_, polled_at)| polled_at.elapsed() < MAX_GLOBAL_POLL_WAIT / 2))
+        Ok(is_global
+            && last_poll.is_some_and(|(_, polled_at)| polled_at.elapsed() < MAX_GLOBAL_POLL_WAIT / 2))
     }
 
     /// Rejects creating a queue implicitly if its default dead-letter stream would expose events to a principal that
     /// cannot read them.
     fn check_default_dead_letters(&self) -> Result<(), ApiError> {
-        let settings = resolve(v1::QueueSettings::default(), &self.stream_name, &self.id.name).map_err(invalid)?;
+        let settings =
+            resolve(v1::QueueSettings::default(), &self.stream_name, &self.id.name).map_err(invalid)?;
         let catalog = self.manager.catalog().state();
         let row = catalog.stream(self.id.stream);
         if !row.is_some_and(|row| exposes_dead_letters(self.manager, row, &settings.dead_letters)) {
@@ -115,7 +117,8 @@ pub(super) fn workers_as_members(queue: &Queue, is_global: bool) -> Vec<v1::Grou
     let mut members: Vec<_> =
         queue.workers().into_iter().map(|(name, (_, last_seen))| member(&name, last_seen)).collect();
     if is_global && members.is_empty() {
-        let idle_worker = queue.last_poll().filter(|(_, polled_at)| polled_at.elapsed() < IDLE_WORKER_TIMEOUT);
+        let idle_worker =
+            queue.last_poll().filter(|(_, polled_at)| polled_at.elapsed() < IDLE_WORKER_TIMEOUT);
         members.extend(idle_worker.map(|(name, polled_at)| member(name, polled_at)));
     }
     members

@@ -3,7 +3,7 @@
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, v1};
 
-use super::super::errors::{invalid, group_not_found};
+use super::super::errors::{group_not_found, invalid};
 use super::super::lookup::highest_term;
 use super::GroupCall;
 use super::failover::{apply_region_statuses, find_active_region, regional_conflict_error};
@@ -51,8 +51,10 @@ impl GroupCall<'_> {
         let statuses = self.manager.query_group_statuses(&self.id, false).await;
         let mirrored_records = self.manager.same_name_groups(&self.id).await?;
         // For an unreachable region, use the last row that it replicated to this one.
-        let has_group = |region: &RegionId| mirrored_records.get(region).is_some_and(|record| !record.stored.deleted);
-        let unreachable_regions = statuses.iter().filter(|(_, status)| status.is_err()).map(|(region, _)| *region);
+        let has_group =
+            |region: &RegionId| mirrored_records.get(region).is_some_and(|record| !record.stored.deleted);
+        let unreachable_regions =
+            statuses.iter().filter(|(_, status)| status.is_err()).map(|(region, _)| *region);
         let active_regions = [v1::GroupScope::Region, v1::GroupScope::Global]
             .into_iter()
             .filter_map(|scope| Some(find_active_region(&statuses, scope)?.0));

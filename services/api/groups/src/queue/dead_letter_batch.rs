@@ -43,16 +43,18 @@ impl DeadLetterDraft<'_> {
             let mut event =
                 to_dead_letter(content.cloned().unwrap_or_default(), letter, self.stream, self.queue);
             if content.is_none() {
-                event
-                    .headers
-                    .push(Header { key: OMITTED_PARTS_HEADER.into(), value: Some("key, value, headers".into()) });
+                event.headers.push(Header {
+                    key: OMITTED_PARTS_HEADER.into(),
+                    value: Some("key, value, headers".into()),
+                });
             }
             match batch.push(&event) {
                 Err(BatchError::EventTooLarge { .. } | BatchError::TooManyHeaders { .. }) => {
                     let key = event.key.filter(|key| key.len() <= MAX_KEY_BYTES);
                     let stripped_event = Event { key, timestamp: event.timestamp, ..Event::default() };
                     let mut stripped_event = to_dead_letter(stripped_event, letter, self.stream, self.queue);
-                    let omitted_header = Header { key: OMITTED_PARTS_HEADER.into(), value: Some("value, headers".into()) };
+                    let omitted_header =
+                        Header { key: OMITTED_PARTS_HEADER.into(), value: Some("value, headers".into()) };
                     stripped_event.headers.push(omitted_header);
                     batch.push(&stripped_event)?;
                 }
@@ -121,7 +123,13 @@ mod tests {
         let original_events =
             letters.iter().zip(values).map(|(letter, size)| (letter.position, event(*size))).collect();
         let producer = Producer { id: ProducerId(1), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
-        let draft = DeadLetterDraft { stream: "jobs", queue: "billing", producer, failed_jobs: &letters, original_events };
+        let draft = DeadLetterDraft {
+            stream: "jobs",
+            queue: "billing",
+            producer,
+            failed_jobs: &letters,
+            original_events,
+        };
         let limits = Limits { event_bytes: limit * MIB, ..Limits::DEFAULT };
         let (batch, count) =
             if is_retry { draft.encode_retry(limits) } else { draft.encode(limits) }.unwrap();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::{Limits, Producer, Record, Sequence, decode, clear_transactional_flag};
+use meridian_batch::{Limits, Producer, Record, Sequence, clear_transactional_flag, decode};
 use meridian_coordination::queue::dead_letters::{
     DeadLetterBatch, DeadLetterInfo, DeadLetterStream, parse_dead_letter,
 };
@@ -86,16 +86,22 @@ impl QueueHandle {
             None => self.ensure_dead_letter_stream(&name).await?,
             Some(batch) => match self.manager.catalog().state().stream(batch.stream).cloned() {
                 Some(row) => row,
-                None => return self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(None)).map(drop),
+                None => {
+                    return self
+                        .update(|queue_state, _| queue_state.queue.set_dead_letter_batch(None))
+                        .map(drop);
+                }
             },
         };
         // A retried batch must contain the same dead letters as before.
         let max_bytes = if retried_batch.is_none() { TARGET_BATCH_BYTES } else { usize::MAX };
         let positions = letters.iter().map(|letter| letter.position).collect();
-        let FetchedEvents { contents, unavailable_lanes, deferred_positions } = self.fetch_events(positions, max_bytes).await;
+        let FetchedEvents { contents, unavailable_lanes, deferred_positions } =
+            self.fetch_events(positions, max_bytes).await;
         if retried_batch.is_none() {
             letters.retain(|letter| {
-                !unavailable_lanes.contains(&letter.position.lane) && !deferred_positions.contains(&letter.position)
+                !unavailable_lanes.contains(&letter.position.lane)
+                    && !deferred_positions.contains(&letter.position)
             });
         }
         if letters.is_empty() || retried_batch.is_some() && !unavailable_lanes.is_empty() {
@@ -104,15 +110,19 @@ impl QueueHandle {
                 "cannot read the original events of the dead letters at the moment",
             ));
         }
-        let (producer, sequence) = match (&retried_batch, last_batch.filter(|last_batch| last_batch.stream == row.id)) {
-            (Some(batch), _) => (batch.producer, batch.sequence),
-            // Reuse the previous producer id, because lanes remember every producer permanently.
-            (None, Some(last_batch)) => (last_batch.producer, last_batch.sequence.plus(last_batch.letters.len() as u32)),
-            (None, None) => (self.manager.gateway().producer_ids().next()?, Sequence::ZERO),
-        };
+        let (producer, sequence) =
+            match (&retried_batch, last_batch.filter(|last_batch| last_batch.stream == row.id)) {
+                (Some(batch), _) => (batch.producer, batch.sequence),
+                // Reuse the previous producer id, because lanes remember every producer permanently.
+                (None, Some(last_batch)) => {
+                    (last_batch.producer, last_batch.sequence.plus(last_batch.letters.len() as u32))
+                }
+                (None, None) => (self.manager.gateway().producer_ids().next()?, Sequence::ZERO),
+            };
         let batch_producer = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
         let stream = self.source_stream().map(|row| row.name.to_string()).unwrap_or_default();
-        let original_events = contents.into_iter().map(|(position, content)| (position, into_event(content))).collect();
+        let original_events =
+            contents.into_iter().map(|(position, content)| (position, into_event(content))).collect();
         let draft = DeadLetterDraft {
             stream: &stream,
             queue: &self.id.name,
@@ -129,7 +139,8 @@ impl QueueHandle {
         let letters = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
         let batch = DeadLetterBatch { stream: row.id, producer, sequence, letters };
         if retried_batch.is_none() {
-            ticket = self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(Some(batch.clone())))?.1;
+            ticket =
+                self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(Some(batch.clone())))?.1;
         }
         // A retried batch waits too, because persisting it may have timed out the first time.
         self.wait_persisted(ticket).await?;
@@ -211,8 +222,10 @@ impl QueueHandle {
         })?;
         let current_stream = self.find_dead_letter_stream(&stream_name(&name)?).await?;
         let state = self.manager.catalog().state();
-        let is_current = |id: &StreamId| current_stream.as_ref().is_some_and(|current_stream| current_stream.id == *id);
-        let earlier_streams = streams.iter().filter(|id| !is_current(id)).filter_map(|id| state.stream(*id).cloned());
+        let is_current =
+            |id: &StreamId| current_stream.as_ref().is_some_and(|current_stream| current_stream.id == *id);
+        let earlier_streams =
+            streams.iter().filter(|id| !is_current(id)).filter_map(|id| state.stream(*id).cloned());
         Ok(earlier_streams.chain(current_stream.clone()).collect())
     }
 
@@ -230,7 +243,8 @@ impl QueueHandle {
     }
 
     fn dead_letter_state(&self, stream: StreamId) -> Result<DeadLetterStream, ApiError> {
-        self.update(|queue_state, _| queue_state.queue.dead_letter_record(stream)).map(|(stream_state, _)| stream_state)
+        self.update(|queue_state, _| queue_state.queue.dead_letter_record(stream))
+            .map(|(stream_state, _)| stream_state)
     }
 
     /// Reads the next events of a dead-letter lane, each with the offset that follows it. The result is empty at the
@@ -244,7 +258,8 @@ impl QueueHandle {
         if from >= end {
             return Ok(Vec::new());
         }
-        let _decode_permit = self.manager.gateway().budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
+        let _decode_permit =
+            self.manager.gateway().budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
         let (stream, group, created) = (self.id.stream, self.id.name.clone(), self.created_at);
         let stream_state = self.dead_letter_state(lane.stream)?;
         let belongs_to_queue = move |letter: &DeadLetterInfo, offset: Offset, stored_at: Timestamp| {
@@ -301,7 +316,9 @@ impl QueueHandle {
 
     /// After a reset, removes obsolete dead letters from the count. What cannot be read now is counted at the next call.
     pub async fn recount_dead_letters(&self) {
-        let Ok((streams, _)) = self.update(|queue_state, _| queue_state.queue.dead_letter_streams()) else { return };
+        let Ok((streams, _)) = self.update(|queue_state, _| queue_state.queue.dead_letter_streams()) else {
+            return;
+        };
         for stream in streams {
             let exists = self.manager.catalog().state().stream(stream).is_some();
             let Some(stream_state) = self
@@ -314,12 +331,15 @@ impl QueueHandle {
             let mut valid_count = 0;
             let visit = |position: EventPosition, _: DeadLetterInfo| {
                 valid_count += u64::from(
-                    position.offset < stream_state.end_cursor.next(position.lane.origin, position.lane.partition),
+                    position.offset
+                        < stream_state.end_cursor.next(position.lane.origin, position.lane.partition),
                 );
             };
             if self.scan_dead_letters(&stream_state, visit).await.is_ok() {
                 // If the queue was deleted or reset meanwhile, the count is obsolete.
-                let _ = self.update(|queue_state, _| queue_state.queue.recount_dead_letters(&stream_state, valid_count));
+                let _ = self.update(|queue_state, _| {
+                    queue_state.queue.recount_dead_letters(&stream_state, valid_count)
+                });
             }
         }
     }
@@ -331,7 +351,10 @@ impl QueueHandle {
         let call = RedriveCall {
             id: id.unwrap_or_else(|| Bytes::copy_from_slice(&rand::random::<[u8; 16]>())),
             max_events: if request.max_events == 0 { u32::MAX } else { request.max_events },
-            first_retained_offsets: self.manager.first_retained_offsets(&Cursor::start(self.id.stream)).await?,
+            first_retained_offsets: self
+                .manager
+                .first_retained_offsets(&Cursor::start(self.id.stream))
+                .await?,
             confirm_deadline: Instant::now() + CONFIRM_TIMEOUT,
         };
         let streams = self.dead_letter_streams().await?;
@@ -354,7 +377,8 @@ impl QueueHandle {
     /// Redrives the dead letters of one lane. Returns false if the redrive must stop.
     async fn redrive_lane(&self, lane: Lane, call: &RedriveCall) -> Result<bool, ApiError> {
         loop {
-            let (redriven, _) = self.update(|queue_state, _| queue_state.queue.redrive_cursor(lane.stream))?;
+            let (redriven, _) =
+                self.update(|queue_state, _| queue_state.queue.redrive_cursor(lane.stream))?;
             let start_offset = redriven.next(lane.origin, lane.partition);
             let letters = self.read_dead_letters(lane, start_offset).await?;
             if letters.is_empty() {
@@ -375,8 +399,9 @@ impl QueueHandle {
             };
             let letters = letters.into_iter().map(|(next, stored)| (next, stored.map(redriven))).collect();
             let redrive_batch = RedriveBatch { lane, start_offset, letters };
-            let (next, ticket) =
-                self.update(|queue_state, _| queue_state.queue.redrive(redrive_batch, call.max_events, &call.id))?;
+            let (next, ticket) = self.update(|queue_state, _| {
+                queue_state.queue.redrive(redrive_batch, call.max_events, &call.id)
+            })?;
             self.cell.event_available.notify_one();
             self.wait_persisted(ticket).await?;
             match next {
@@ -396,13 +421,16 @@ impl QueueHandle {
         self.manager.refresh_retention(&self.cell).await;
         Box::pin(self.manager.skip_hidden_events(&self.coordinator, &self.id, &self.cell)).await;
         self.recount_dead_letters().await;
-        let Ok((streams, _)) = self.update(|queue_state, _| queue_state.queue.dead_letter_streams()) else { return };
+        let Ok((streams, _)) = self.update(|queue_state, _| queue_state.queue.dead_letter_streams()) else {
+            return;
+        };
         for stream in streams {
             // A deleted stream has no lanes.
             let lanes = self.lane_starts(stream).await.unwrap_or_default();
             if !lanes.is_empty() {
                 // The update is irrelevant if the queue was deleted meanwhile.
-                let _ = self.update(|queue_state, _| queue_state.queue.set_dead_letters_start(stream, &lanes));
+                let _ =
+                    self.update(|queue_state, _| queue_state.queue.set_dead_letters_start(stream, &lanes));
             }
         }
     }
@@ -420,7 +448,10 @@ fn stream_name(name: &str) -> Result<StreamName, ApiError> {
 
 /// Returns the lane of a published batch and the offset that follows the batch.
 fn end_position(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiError> {
-    let first_position = published.first.as_ref().and_then(|first_position| Some((first_position.lane.as_ref()?, first_position.offset)));
+    let first_position = published
+        .first
+        .as_ref()
+        .and_then(|first_position| Some((first_position.lane.as_ref()?, first_position.offset)));
     let no_position =
         || ApiError::new(Reason::Internal, "dead letters were published, but the response has no position");
     let (lane, offset) = first_position.ok_or_else(no_position)?;

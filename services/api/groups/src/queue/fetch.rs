@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_batch::{Limits, decode, clear_transactional_flag};
+use meridian_batch::{Limits, clear_transactional_flag, decode};
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::{EventContent, detach_buffers};
 use meridian_types::limits::BATCH_BYTES;
@@ -38,8 +38,9 @@ impl QueueHandle {
         max_bytes: usize,
     ) -> FetchedEvents {
         let mut fetched = self.read_positions(&positions, max_bytes).await;
-        positions
-            .retain(|position| !fetched.contents.contains_key(position) && !fetched.deferred_positions.contains(position));
+        positions.retain(|position| {
+            !fetched.contents.contains_key(position) && !fetched.deferred_positions.contains(position)
+        });
         if positions.is_empty() {
             return fetched;
         }
@@ -131,11 +132,14 @@ impl GroupManager {
                 return Err(ApiError::new(Reason::NotReady, message));
             }
             let later_offsets = pending_offsets.split_off(&next);
-            let decoded = self.decode_batches(lane, batches, std::mem::replace(&mut pending_offsets, later_offsets)).await?;
+            let decoded = self
+                .decode_batches(lane, batches, std::mem::replace(&mut pending_offsets, later_offsets))
+                .await?;
             bytes += decoded.iter().map(|(_, content)| content.bytes()).sum::<usize>();
             events_by_offset.extend(decoded);
         }
-        let is_missing = |offset: &Offset| !events_by_offset.contains_key(offset) && !pending_offsets.contains(offset);
+        let is_missing =
+            |offset: &Offset| !events_by_offset.contains_key(offset) && !pending_offsets.contains(offset);
         let missing_offsets = offsets.into_iter().filter(is_missing).collect::<BTreeSet<_>>();
         if !missing_offsets.is_empty() {
             events_by_offset.extend(self.read_remote_offsets(lane, missing_offsets).await?);
@@ -160,7 +164,8 @@ impl GroupManager {
             for range in ranges.filter(|range| range.start <= offset && offset < range.end) {
                 match self.read_remote_batches(range.node, lane, offset).await {
                     Ok(batches) => {
-                        events_by_offset.extend(self.decode_batches(lane, batches, BTreeSet::from([offset])).await?);
+                        events_by_offset
+                            .extend(self.decode_batches(lane, batches, BTreeSet::from([offset])).await?);
                         break;
                     }
                     Err(error) => tracing::debug!(%lane, ?error, "failed to read events from another region"),

@@ -14,7 +14,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use v1::get_queued_event_response::State;
 use v1::settlement::Outcome as WireOutcome;
 
-use super::super::errors::{invalid, group_not_found, not_leader, not_persisted};
+use super::super::errors::{group_not_found, invalid, not_leader, not_persisted};
 use crate::manager::GroupManager;
 use crate::queue::transactions::withheld_by_transaction;
 use crate::runtime::coordinator::{Coordinator, GroupCell, QueueState};
@@ -48,7 +48,8 @@ impl QueueHandle {
     ) -> Result<(T, WriteTicket), ApiError> {
         let mut guard = self.cell.lock().ok_or_else(not_leader)?;
         let (state, now) = (&mut *guard, self.manager.now());
-        let queue_state = state.queue_state.as_mut().filter(|queue_state| queue_state.queue.term == self.term);
+        let queue_state =
+            state.queue_state.as_mut().filter(|queue_state| queue_state.queue.term == self.term);
         let result = change(queue_state.ok_or_else(|| group_not_found(&self.id))?, now);
         self.coordinator.persist_queue(&self.id, state);
         Ok((result, state.last_write_ticket))
@@ -64,7 +65,8 @@ impl QueueHandle {
         let parse = |settlements| parse_settlement(&self.id, settlements, |stream| state.is_deleted(stream));
         let settlements = request.settlements.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         let (settle_result, ticket) = self.update(|queue_state, now| {
-            let settle = |(position, lease_id, outcome)| queue_state.queue.settle(position, lease_id, outcome, now);
+            let settle =
+                |(position, lease_id, outcome)| queue_state.queue.settle(position, lease_id, outcome, now);
             settlements.into_iter().map(settle).collect::<Vec<_>>()
         })?;
         self.start_tasks(false)?;
@@ -127,7 +129,8 @@ impl QueueHandle {
                     );
                     return Err(invalid(message));
                 };
-                let (delayed_until, _) = self.update(|queue_state, now| queue_state.queue.delayed_until(position, hlc, now))?;
+                let (delayed_until, _) =
+                    self.update(|queue_state, now| queue_state.queue.delayed_until(position, hlc, now))?;
                 Ok(match delayed_until {
                     None => response,
                     Some(Timestamp(until_ms)) => {

@@ -38,7 +38,11 @@ impl RowPager {
             return Ok(None);
         }
         let shard = self.shard;
-        let query = RowQuery { key_prefix: self.prefix.clone(), after_key: self.last_key.take(), max_rows_per_shard: ROWS_PER_PAGE };
+        let query = RowQuery {
+            key_prefix: self.prefix.clone(),
+            after_key: self.last_key.take(),
+            max_rows_per_shard: ROWS_PER_PAGE,
+        };
         let pages = if shard.origin == manager.host().local_origin() {
             manager.reads().read_local_rows(vec![shard], query).await?
         } else {

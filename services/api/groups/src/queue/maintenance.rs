@@ -19,8 +19,8 @@ impl QueueHandle {
     /// events.
     pub fn start_tasks(&self, has_worker: bool) -> Result<(), ApiError> {
         let ((starts_maintenance, starts_reader), _) = self.update(|queue_state, now| {
-            let starts_maintenance =
-                !queue_state.queue.is_idle() && !std::mem::replace(&mut queue_state.has_maintenance_task, true);
+            let starts_maintenance = !queue_state.queue.is_idle()
+                && !std::mem::replace(&mut queue_state.has_maintenance_task, true);
             if !has_worker {
                 return (starts_maintenance, false);
             }
@@ -63,7 +63,12 @@ async fn run_maintenance(queue: QueueHandle) {
         let queue_status = queue.update(|queue_state, now| {
             let has_expired = queue_state.queue.tick(now);
             queue_state.has_maintenance_task = stream_exists && !queue_state.queue.is_idle();
-            (has_expired, queue_state.has_maintenance_task, queue_state.queue.has_failed_jobs(), queue_state.queue.next_timer())
+            (
+                has_expired,
+                queue_state.has_maintenance_task,
+                queue_state.queue.has_failed_jobs(),
+                queue_state.queue.next_timer(),
+            )
         });
         // The queue was deleted or reset.
         let Ok(((has_expired, is_active, has_dead_letters, next_timer), _)) = queue_status else { return };

@@ -62,7 +62,10 @@ impl QueueHandle {
                     queue_state.queue.clear_buffers();
                     return None;
                 }
-                Some((self.demand(queue_state, now) != ReadAction::Pause).then(|| queue_state.queue.read_cursor()))
+                Some(
+                    (self.demand(queue_state, now) != ReadAction::Pause)
+                        .then(|| queue_state.queue.read_cursor()),
+                )
             });
             match next_read.ok()?.0? {
                 _ if self.coordinator.is_stale() => return None,
@@ -89,7 +92,8 @@ impl QueueHandle {
             stream: self.stream_ref(),
             stream_id: self.id.stream.0,
             from: Some(From::Cursor(from.to_bytes().into())),
-            credit_bytes: (SUBSCRIPTION_CREDIT_BYTES / u64::from(partitions.max(1))).max(MIN_MERGE_CREDIT_BYTES),
+            credit_bytes: (SUBSCRIPTION_CREDIT_BYTES / u64::from(partitions.max(1)))
+                .max(MIN_MERGE_CREDIT_BYTES),
             format: Format::Events.into(),
             ..v1::SubscribeStart::default()
         };
@@ -124,7 +128,9 @@ impl QueueHandle {
             let Some((framed, _permit)) = response else {
                 let status = final_status.next().await;
                 let ended_error = || ApiError::new(Reason::NotReady, "the subscription has ended");
-                return Err(status.and_then(|status| ApiError::from_status(&status)).unwrap_or_else(ended_error));
+                return Err(status
+                    .and_then(|status| ApiError::from_status(&status))
+                    .unwrap_or_else(ended_error));
             };
             let messages = decode_messages(framed)?;
             if is_ordered {

@@ -85,7 +85,13 @@ impl QueueHandle {
             let ((leased, next_event_at, has_caught_up, stalled, is_isolating), ticket) =
                 self.update(|queue_state, now| {
                     let (leased, next_event_at) = queue_state.queue.lease_events(&lease_request, now);
-                    (leased, next_event_at, queue_state.has_caught_up, queue_state.stalled_transactions.clone(), queue_state.queue.is_isolating())
+                    (
+                        leased,
+                        next_event_at,
+                        queue_state.has_caught_up,
+                        queue_state.stalled_transactions.clone(),
+                        queue_state.queue.is_isolating(),
+                    )
                 })?;
             // Wake the reader even if nothing was leased, because events may have left the buffer to wait behind
             // others with the same key.
@@ -114,8 +120,9 @@ impl QueueHandle {
             if Instant::now() >= deadline {
                 return Ok(v1::ReceiveResponse { stalled, ..Default::default() });
             }
-            let wake_at =
-                next_event_at.map_or(deadline, |at| deadline.min(at.into())).min(Instant::now() + STREAM_CHECK_INTERVAL);
+            let wake_at = next_event_at
+                .map_or(deadline, |at| deadline.min(at.into()))
+                .min(Instant::now() + STREAM_CHECK_INTERVAL);
             tokio::select! {
                 () = notified => {}
                 () = tokio::time::sleep_until(wake_at) => {}
@@ -155,8 +162,10 @@ impl QueueHandle {
         }
         let unread_positions: Vec<EventPosition> =
             leased.iter().filter(|leased| leased.content.is_none()).map(|leased| leased.position).collect();
-        let (persisted, fetched) =
-            tokio::join!(self.wait_persisted(ticket), self.fetch_events(unread_positions, TARGET_RESPONSE_BYTES));
+        let (persisted, fetched) = tokio::join!(
+            self.wait_persisted(ticket),
+            self.fetch_events(unread_positions, TARGET_RESPONSE_BYTES)
+        );
         persisted?;
         let FetchedEvents { mut contents, unavailable_lanes, deferred_positions } = fetched;
         let (mut events, mut response_bytes, mut lost_events, mut delayed_leases) =
@@ -198,7 +207,9 @@ impl QueueHandle {
         if !lost_events.is_empty() {
             tracing::warn!(queue = %self.id.name, events = lost_events.len(), "a queue lost events: the stream deleted them before a worker processed them");
             self.update(|queue_state, _| {
-                lost_events.into_iter().for_each(|(position, lease_id)| queue_state.queue.abandon(position, lease_id));
+                lost_events
+                    .into_iter()
+                    .for_each(|(position, lease_id)| queue_state.queue.abandon(position, lease_id));
             })?;
         }
         Ok(events)

@@ -31,7 +31,8 @@ pub async fn run_queue_resumer(manager: GroupManager) {
         let local_origin = manager.host().local_origin();
         for shard in manager.host().all_shards() {
             let leader_epoch = shard.progress().leader_epoch.filter(|_| shard.id.origin == local_origin);
-            let Some(epoch) = leader_epoch.filter(|epoch| resumed_epochs.get(&shard.id) != Some(epoch)) else {
+            let Some(epoch) = leader_epoch.filter(|epoch| resumed_epochs.get(&shard.id) != Some(epoch))
+            else {
                 continue;
             };
             let resume = Box::pin(resume_queues(&manager, shard.id));

@@ -13,7 +13,10 @@ use meridian_reads::extents::Extent;
 impl GroupManager {
     /// Returns the first offset of each lane that any reachable region retains. Other regions are queried only for
     /// lanes that start after `needed_from` here.
-    pub(super) async fn first_retained_offsets(&self, needed_from: &Cursor) -> Result<BTreeMap<Lane, Offset>, ApiError> {
+    pub(super) async fn first_retained_offsets(
+        &self,
+        needed_from: &Cursor,
+    ) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.queue_extents(needed_from.stream).await?;
         let incomplete_extents = extents
             .iter()
@@ -56,13 +59,20 @@ impl GroupManager {
     /// them they look like lost events.
     pub async fn skip_hidden_events(&self, coordinator: &Coordinator, id: &GroupId, cell: &GroupCell) {
         let read_cursor = cell.lock().and_then(|state| {
-            state.queue_state.as_ref().filter(|queue_state| !queue_state.is_reading).map(|queue_state| queue_state.queue.read_cursor())
+            state
+                .queue_state
+                .as_ref()
+                .filter(|queue_state| !queue_state.is_reading)
+                .map(|queue_state| queue_state.queue.read_cursor())
         });
         let Some(read_cursor) = read_cursor.filter(|_| self.gateway().transactions_enabled()) else { return };
         for extent in self.queue_extents(id.stream).await.unwrap_or_default() {
             let first_offset = read_cursor.next(extent.lane.origin, extent.lane.partition);
-            let next =
-                if first_offset < extent.start { first_offset } else { self.next_visible_offset(&extent, first_offset).await };
+            let next = if first_offset < extent.start {
+                first_offset
+            } else {
+                self.next_visible_offset(&extent, first_offset).await
+            };
             if next > first_offset
                 && let Some(mut state) = cell.lock()
                 && let Some(queue_state) = &mut state.queue_state
@@ -81,7 +91,9 @@ impl GroupManager {
         let Ok(retained) = self.first_retained_offsets(&cursor).await else { return };
         let Some(mut state) = cell.lock() else { return };
         let Some(queue_state) = &mut state.queue_state else { return };
-        for (lane, first_offset) in retained.into_iter().filter(|(_, first_offset)| *first_offset > Offset::ZERO) {
+        for (lane, first_offset) in
+            retained.into_iter().filter(|(_, first_offset)| *first_offset > Offset::ZERO)
+        {
             queue_state.queue.set_retained(lane, first_offset, self.reads().first_untrimmed(lane));
         }
     }

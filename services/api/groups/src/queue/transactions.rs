@@ -20,8 +20,9 @@ pub(super) async fn withheld_by_transaction(
         return None;
     }
     let (batches, _, permit) = manager.read_batches(lane, offset).await.ok()?;
-    let hidden_reason =
-        no_event_reason(batches.iter().find(|batch| (batch.base_offset..batch.next_offset()).contains(&offset))?);
+    let hidden_reason = no_event_reason(
+        batches.iter().find(|batch| (batch.base_offset..batch.next_offset()).contains(&offset))?,
+    );
     drop((batches, permit));
     if let Some(reason) = hidden_reason {
         let (state, reason) = (State::NoEvent.into(), reason.to_owned());
@@ -58,9 +59,22 @@ mod tests {
         events.push(&Event::default()).unwrap();
         let events = set_transactional_flag(events.build().unwrap());
         let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
-        let marker = Marker { producer, epoch, is_committed: false, transaction_number: 1, fences_previous_epoch: false };
-        let reason_for =
-            |batch, transaction_status| no_event_reason(&LaneBatch { base_offset: Offset(0), event_count: 1, hlc: 1, batch, transaction_status });
+        let marker = Marker {
+            producer,
+            epoch,
+            is_committed: false,
+            transaction_number: 1,
+            fences_previous_epoch: false,
+        };
+        let reason_for = |batch, transaction_status| {
+            no_event_reason(&LaneBatch {
+                base_offset: Offset(0),
+                event_count: 1,
+                hlc: 1,
+                batch,
+                transaction_status,
+            })
+        };
         assert!(
             reason_for(marker.to_batch(Timestamp(1)).unwrap(), TransactionStatus::Committed)
                 .unwrap()

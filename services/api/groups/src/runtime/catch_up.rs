@@ -26,16 +26,22 @@ impl CatchUpEstimator {
             groups.clear();
         }
         let samples = groups.entry(id.clone()).or_default();
-        while samples.pop_front_if(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) > SAMPLE_WINDOW).is_some() {}
+        while samples
+            .pop_front_if(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) > SAMPLE_WINDOW)
+            .is_some()
+        {}
         let oldest_sample = samples.front().copied();
-        if samples.back().is_none_or(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) >= MIN_SAMPLE_INTERVAL) {
+        if samples
+            .back()
+            .is_none_or(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) >= MIN_SAMPLE_INTERVAL)
+        {
             samples.push_back((now, lag));
         }
         if lag == 0 {
             return None;
         }
-        let (sampled_at, previous_lag) =
-            oldest_sample.filter(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) >= MIN_SAMPLE_INTERVAL)?;
+        let (sampled_at, previous_lag) = oldest_sample
+            .filter(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) >= MIN_SAMPLE_INTERVAL)?;
         let lag_reduction = previous_lag.checked_sub(lag).filter(|lag_reduction| *lag_reduction > 0)?;
         let elapsed_ms = now.saturating_duration_since(sampled_at).as_millis();
         u64::try_from(u128::from(lag) * elapsed_ms / u128::from(lag_reduction)).ok()

@@ -200,7 +200,8 @@ impl Coordinator {
 
     /// Updates the group's memory reservation to its current size.
     fn update_memory_usage(&self, state: &mut GroupState) {
-        let queue_bytes = state.queue_state.as_ref().map_or(0, |queue_state| queue_state.queue.memory_bytes());
+        let queue_bytes =
+            state.queue_state.as_ref().map_or(0, |queue_state| queue_state.queue.memory_bytes());
         let bytes = estimate_group_bytes(state.group.as_ref()) + queue_bytes;
         state.reservation.get_or_insert_with(|| MemoryReservation::new(&self.memory)).set(bytes);
     }

@@ -29,7 +29,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(super) fn estimate_group_bytes(group: Option<&Group>) -> usize {
     GROUP_OVERHEAD_BYTES
         + group.map_or(0, |group| {
-            group.members.len() * MEMBER_ESTIMATE_BYTES + group.ownership.len() * PARTITION_ESTIMATE_BYTES + group.note_bytes
+            group.members.len() * MEMBER_ESTIMATE_BYTES
+                + group.ownership.len() * PARTITION_ESTIMATE_BYTES
+                + group.note_bytes
         })
 }
 

@@ -116,7 +116,10 @@ impl GroupManager {
                     Marker { fences_previous_epoch: false, ..marker },
                     ack_policy,
                 )?;
-                self.gateway().finish_publish(self.gateway().enqueue(non_fencing_marker).await?).await.map(drop)
+                self.gateway()
+                    .finish_publish(self.gateway().enqueue(non_fencing_marker).await?)
+                    .await
+                    .map(drop)
             }
             published => published.map(drop),
         }

@@ -54,7 +54,9 @@ impl GroupManager {
     ) -> Result<v1::TransactionResponse, ApiError> {
         let (transactions, key) = (self.load_transactions(coordinator).await?, (tenant, request.id.clone()));
         if matches!(request.ask, Some(Operation::Init(_))) {
-            transactions.lock().release_if_owner_invalid(&key, |owner| self.catalog().state().can_publish_in(owner, tenant));
+            transactions
+                .lock()
+                .release_if_owner_invalid(&key, |owner| self.catalog().state().can_publish_in(owner, tenant));
         }
         let apply = || {
             self.update_transactions(coordinator, transactions, |transactions, now| {

@@ -37,9 +37,12 @@ impl GroupManager {
                 continue;
             }
             let local_origin = self.host().local_origin();
-            for shard in self.host().all_shards().into_iter().filter(|shard| shard.id.origin == local_origin) {
-                let Some(epoch) =
-                    shard.progress().leader_epoch.filter(|epoch| resumed_epochs.get(&shard.id) != Some(epoch))
+            for shard in self.host().all_shards().into_iter().filter(|shard| shard.id.origin == local_origin)
+            {
+                let Some(epoch) = shard
+                    .progress()
+                    .leader_epoch
+                    .filter(|epoch| resumed_epochs.get(&shard.id) != Some(epoch))
                 else {
                     continue;
                 };
@@ -84,22 +87,31 @@ impl GroupManager {
     }
 
     async fn report_lingering(&self) -> Result<(), ApiError> {
-        let (reader, local_origin, now) = (self.host().reader(), self.host().local_origin(), self.clock().now());
+        let (reader, local_origin, now) =
+            (self.host().reader(), self.host().local_origin(), self.clock().now());
         for (lane, open_transaction) in run_blocking(move || reader.open_transactions()).await? {
             let is_leader =
                 |shard| self.host().get(shard).is_some_and(|shard| shard.progress().leader_epoch.is_some());
             // Use the absolute difference, because a clock may have been ahead.
-            let is_recent =
-                u128::from(now.0.abs_diff(open_transaction.started_at.time().0)) < LINGER_THRESHOLD.as_millis();
+            let is_recent = u128::from(now.0.abs_diff(open_transaction.started_at.time().0))
+                < LINGER_THRESHOLD.as_millis();
             let tenant = self.catalog().state().stream(lane.stream).map(|row| row.tenant);
             let Some(tenant) = tenant.filter(|_| {
-                lane.origin == local_origin && !is_recent && self.reads().shard_of(lane).is_some_and(is_leader)
+                lane.origin == local_origin
+                    && !is_recent
+                    && self.reads().shard_of(lane).is_some_and(is_leader)
             }) else {
                 continue;
             };
             let request = v1::TransactionRequest {
-                producer: Some(v1::TransactionProducer { id: open_transaction.producer.0, epoch: open_transaction.epoch.0.into() }),
-                ask: Some(Ask::Lingering(Lingering { lane: Some(lane.into()), first: open_transaction.first_offset.0 })),
+                producer: Some(v1::TransactionProducer {
+                    id: open_transaction.producer.0,
+                    epoch: open_transaction.epoch.0.into(),
+                }),
+                ask: Some(Ask::Lingering(Lingering {
+                    lane: Some(lane.into()),
+                    first: open_transaction.first_offset.0,
+                })),
                 ..v1::TransactionRequest::default()
             };
             self.call_transaction_coordinator(tenant, request).await?;

@@ -158,7 +158,8 @@ struct State<C> {
 impl<C> State<C> {
     /// Returns the members, and any joining client, whose credentials may be used for backend calls.
     fn active_contexts(&self) -> impl Iterator<Item = &MemberContext<C>> {
-        let pending_join = self.pending_join.iter().filter(|(recorded_at, _)| recorded_at.elapsed() < PENDING_JOIN_TTL);
+        let pending_join =
+            self.pending_join.iter().filter(|(recorded_at, _)| recorded_at.elapsed() < PENDING_JOIN_TTL);
         self.member_contexts
             .values()
             .chain(pending_join.map(|(_, context)| context))
@@ -212,7 +213,14 @@ impl<C: Caller> Group<C> {
     pub(super) fn new(name: GroupName, shared: Arc<SharedGroupState>) -> Self {
         let members = Members::Classic(ClassicGroup::new(first_generation()));
         let (member_contexts, reserved_claims, proxies) = Default::default();
-        let state = State { members, member_contexts, pending_join: None, reserved_claims, proxies, charged_bytes: 0 };
+        let state = State {
+            members,
+            member_contexts,
+            pending_join: None,
+            reserved_claims,
+            proxies,
+            charged_bytes: 0,
+        };
         Self { name, state: Mutex::new(state), deadline_changed: Arc::default(), shared }
     }
 
@@ -326,8 +334,9 @@ impl<C: Caller> Group<C> {
         if stored != modern.members().get(&id).map(Member::to_stored) {
             self.shared.mark_changed();
         }
-        let has_same_claims =
-            |previous_value: &MemberContext<C>| previous_value.caller.is_some() && previous_value.claims == context.claims;
+        let has_same_claims = |previous_value: &MemberContext<C>| {
+            previous_value.caller.is_some() && previous_value.claims == context.claims
+        };
         let is_same_subscription = state.member_contexts.get(&id).is_some_and(has_same_claims);
         state.member_contexts.insert(id, context);
         if !is_same_subscription {
@@ -425,7 +434,8 @@ impl<C: Caller> Group<C> {
     /// Returns the names of the streams that the members read.
     pub fn streams(&self) -> Vec<StreamName> {
         let state = self.state.lock();
-        let streams: BTreeMap<_, _> = state.member_contexts.values().flat_map(|context| &context.streams).collect();
+        let streams: BTreeMap<_, _> =
+            state.member_contexts.values().flat_map(|context| &context.streams).collect();
         streams.into_values().cloned().collect()
     }
 
@@ -474,7 +484,9 @@ impl<C: Caller> Group<C> {
     async fn admit(self: &Arc<Self>, context: &MemberContext<C>, id: &Arc<str>) -> Result<(), ResponseError> {
         let proxy = {
             let mut state = self.state.lock();
-            if self.shared.used_bytes.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES && !state.members.contains(id) {
+            if self.shared.used_bytes.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES
+                && !state.members.contains(id)
+            {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             // Every region checks the group's first stream, because otherwise each region could acquire some streams
@@ -535,14 +547,16 @@ impl<C: Caller> Group<C> {
         let attached_context = state.member_contexts.values().filter(|context| context.caller.is_some());
         let subscribed: BTreeMap<_, _> = attached_context.flat_map(|context| &context.streams).collect();
         let new_streams = subscribed.into_iter().filter(|(stream, _)| !state.proxies.contains_key(stream));
-        let new_streams: Vec<(StreamId, StreamName)> = new_streams.map(|(stream, name)| (*stream, name.clone())).collect();
+        let new_streams: Vec<(StreamId, StreamName)> =
+            new_streams.map(|(stream, name)| (*stream, name.clone())).collect();
         for (stream, name) in new_streams {
             self.ensure_proxy(state, stream, &name);
         }
         for proxy in state.proxies.values().filter(|proxy| !state.is_subscribed(proxy.stream)) {
             proxy.wakeup.notify_one();
         }
-        let previous_value = std::mem::replace(&mut state.charged_bytes, MEMBER_OVERHEAD_BYTES + state.members.bytes());
+        let previous_value =
+            std::mem::replace(&mut state.charged_bytes, MEMBER_OVERHEAD_BYTES + state.members.bytes());
         // The wrapping addition subtracts if usage has shrunk.
         self.shared.used_bytes.fetch_add(state.charged_bytes.wrapping_sub(previous_value), Ordering::Relaxed);
         self.shared.mark_changed();
@@ -580,7 +594,8 @@ impl<C: Caller> Group<C> {
         let deciding_stream =
             state.member_contexts.values().filter_map(|context| context.streams.keys().next()).min();
         if deciding_stream == Some(&proxy.stream) {
-            let attached_context = state.member_contexts.values().find(|context| context.caller.is_some()).cloned();
+            let attached_context =
+                state.member_contexts.values().find(|context| context.caller.is_some()).cloned();
             state.pending_join = attached_context.map(|context| (Instant::now(), context));
             state.members.disband(ResponseError::UnknownMemberId);
             self.reconcile(&mut state);

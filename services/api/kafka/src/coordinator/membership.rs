@@ -134,9 +134,11 @@ impl<C: Caller> Membership<C> {
     /// GROUP_MAX_SIZE_REACHED if the node has no memory for another group.
     pub fn open(self: &Arc<Self>, claims: &Claims) -> Result<Arc<Group<C>>, ResponseError> {
         let mut groups = self.groups.lock();
-        let related_groups: Vec<_> = groups.iter().filter(|group| group.has_any_claim(claims)).cloned().collect();
+        let related_groups: Vec<_> =
+            groups.iter().filter(|group| group.has_any_claim(claims)).cloned().collect();
         related_groups.iter().skip(1).for_each(|group| group.dissolve());
-        let existing_group = related_groups.first().or_else(|| groups.iter().find(|group| group.is_unclaimed())).cloned();
+        let existing_group =
+            related_groups.first().or_else(|| groups.iter().find(|group| group.is_unclaimed())).cloned();
         let group = match existing_group {
             Some(group) => group,
             None if self.shared.used_bytes.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES => {

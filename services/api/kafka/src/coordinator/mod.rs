@@ -99,7 +99,8 @@ impl<C: Caller> GroupRegistry<C> {
             let mut by_name = self.by_name.lock();
             let loaded = by_name.get(name).filter(|existing| !existing.is_unloaded()).cloned();
             loaded.unwrap_or_else(|| {
-                let new_membership = Arc::new(Membership::new(name.clone(), caller.clone(), self.used_bytes.clone()));
+                let new_membership =
+                    Arc::new(Membership::new(name.clone(), caller.clone(), self.used_bytes.clone()));
                 by_name.insert(name.clone(), new_membership.clone());
                 tokio::spawn(maintain(Arc::downgrade(self), name.clone(), Arc::downgrade(&new_membership)));
                 new_membership
@@ -139,7 +140,10 @@ impl<C: Caller> GroupRegistry<C> {
     /// Drops a group ID from memory if it has no groups and no request uses it.
     fn remove_unused(&self, name: &GroupName) {
         let mut by_name = self.by_name.lock();
-        if by_name.get(name).is_some_and(|existing| Arc::strong_count(existing) == 1 && existing.groups().is_empty()) {
+        if by_name
+            .get(name)
+            .is_some_and(|existing| Arc::strong_count(existing) == 1 && existing.groups().is_empty())
+        {
             by_name.remove(name);
         }
     }

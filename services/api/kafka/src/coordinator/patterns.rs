@@ -165,7 +165,9 @@ mod tests {
         let streams = (0..100_000).map(|number| StreamName::new(format!("shop-{number}")).unwrap());
         let visible_names =
             StreamNames { streams: streams.collect(), other_regions: vec![RegionName::new("eu").unwrap()] };
-        let match_count = |text| matching_topics(&Pattern::new(text).unwrap(), &visible_names).map(|match_count| match_count.len());
+        let match_count = |text| {
+            matching_topics(&Pattern::new(text).unwrap(), &visible_names).map(|match_count| match_count.len())
+        };
         assert_eq!(match_count(r".*-9999\d"), Ok(20));
         assert_eq!(match_count(".*"), Err(PatternError::TooMany(MAX_MATCHED_TOPICS)));
     }

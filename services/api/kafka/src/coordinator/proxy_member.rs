@@ -127,7 +127,8 @@ impl ProxyMember {
             tracing::warn!(%group, %stream, "a group has both Kafka and native members: the native members wait until the Kafka members have left");
         }
         // Keep even the partitions that native members want, because the Kafka members read all partitions.
-        let epochs: BTreeMap<u32, u64> = assigned.iter().map(|assigned| (assigned.partition, assigned.epoch)).collect();
+        let epochs: BTreeMap<u32, u64> =
+            assigned.iter().map(|assigned| (assigned.partition, assigned.epoch)).collect();
         session.generation = response.generation;
         session.held_partitions =
             epochs.iter().map(|(&partition, &epoch)| v1::HeldPartition { partition, epoch }).collect();

@@ -41,7 +41,7 @@ impl AbortedTransactions {
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence, stamped, set_transactional_flag};
+    use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence, set_transactional_flag, stamped};
     use meridian_types::{LogEpoch, Offset, ProducerEpoch, Timestamp};
 
     use super::*;
@@ -53,7 +53,13 @@ mod tests {
             (AbortedTransactions::default(), meridian_types::ProducerId(7), ProducerEpoch(0));
         let admit = |(offset, kind): &(u64, char)| {
             let batch = if kind.is_uppercase() {
-                let marker = Marker { producer, epoch, is_committed: *kind == 'C', transaction_number: 1, fences_previous_epoch: false };
+                let marker = Marker {
+                    producer,
+                    epoch,
+                    is_committed: *kind == 'C',
+                    transaction_number: 1,
+                    fences_previous_epoch: false,
+                };
                 marker.to_batch(Timestamp(1)).unwrap()
             } else {
                 let identity = Producer { id: producer, epoch, sequence: Sequence::ZERO };

@@ -94,7 +94,8 @@ impl PartitionRead {
     pub fn new(topic: Topic, lane: Lane, fetch_offset: Offset, bytes: usize) -> Self {
         let (is_full, is_stuck, is_offset_checked) = (false, false, false);
         let (batches, budget) = (Vec::new(), ByteBudget::new(bytes));
-        let (next_offset, log_start_offset, high_watermark, last_stable_offset) = (fetch_offset, fetch_offset, fetch_offset, fetch_offset);
+        let (next_offset, log_start_offset, high_watermark, last_stable_offset) =
+            (fetch_offset, fetch_offset, fetch_offset, fetch_offset);
         Self {
             topic,
             lane,
@@ -119,7 +120,12 @@ impl PartitionRead {
     }
 
     fn read_request(&self, max_bytes: usize) -> ReadRequest {
-        ReadRequest { lane: self.lane, from: self.next_offset, max_bytes, read_committed: self.aborted_transactions.is_some() }
+        ReadRequest {
+            lane: self.lane,
+            from: self.next_offset,
+            max_bytes,
+            read_committed: self.aborted_transactions.is_some(),
+        }
     }
 
     fn has_more(&self) -> bool {
@@ -133,14 +139,23 @@ impl PartitionRead {
         wants_batches: bool,
         budget: &mut ByteBudget,
     ) -> Result<Option<Box<dyn Any + Send + Sync>>, ResponseError> {
-        let ReadResult { batches, start, end, stable_offset, aborted_offsets, stalled_transactions, memory_guard } = result;
+        let ReadResult {
+            batches,
+            start,
+            end,
+            stable_offset,
+            aborted_offsets,
+            stalled_transactions,
+            memory_guard,
+        } = result;
         if self.next_offset < start {
             return Err(ResponseError::OffsetOutOfRange);
         }
         (self.log_start_offset, self.high_watermark, self.last_stable_offset) = (start, end, stable_offset);
         // Report a stalled transaction only if the latest read found it and this partition has no batches to return.
         self.transactions.retain(|(state, _)| *state == State::Skipped);
-        let is_reportable = |(state, _): &(State, Offset)| *state != State::Stalled || self.batches.is_empty();
+        let is_reportable =
+            |(state, _): &(State, Offset)| *state != State::Stalled || self.batches.is_empty();
         let stalled_transactions: Vec<_> = stalled_transactions.into_iter().filter(is_reportable).collect();
         self.transactions.extend(stalled_transactions);
         self.is_stuck = wants_batches && batches.is_empty() && self.readable_end() > self.next_offset;
@@ -221,7 +236,10 @@ impl FetchCollector {
 
     /// Stops reads at the first open transaction, and lists aborted transactions in the response.
     pub fn enable_read_committed(&mut self) {
-        self.partitions.iter_mut().flatten().for_each(|part| part.aborted_transactions = Some(AbortedTransactions::default()));
+        self.partitions
+            .iter_mut()
+            .flatten()
+            .for_each(|part| part.aborted_transactions = Some(AbortedTransactions::default()));
     }
 
     /// Returns the partitions that can take more data, with their indexes.
@@ -249,7 +267,9 @@ impl FetchCollector {
 
     /// Applies the results of the reads from [`Self::next_reads`].
     pub fn add_results(&mut self, result: Vec<Result<ReadResult, ApiError>>) {
-        for ((index, wants_batches), result) in std::mem::take(&mut self.in_flight_reads).into_iter().zip(result) {
+        for ((index, wants_batches), result) in
+            std::mem::take(&mut self.in_flight_reads).into_iter().zip(result)
+        {
             let Ok(part) = &mut self.partitions[index] else { continue };
             let result = result.map_err(|error| fetch_error(&error));
             let gap = result
@@ -324,10 +344,16 @@ impl FetchCollector {
         let parts = self.partitions.iter_mut().enumerate();
         let past_end = parts.filter_map(|(index, part)| {
             let part = part.as_mut().ok()?;
-            let is_ahead = part.topic.is_local() && part.next_offset > part.high_watermark && !part.is_offset_checked;
+            let is_ahead =
+                part.topic.is_local() && part.next_offset > part.high_watermark && !part.is_offset_checked;
             is_ahead.then(|| {
                 part.is_offset_checked = true;
-                OffsetPastEnd { index, topic: part.topic.clone(), lane: part.lane, fetch_offset: part.next_offset }
+                OffsetPastEnd {
+                    index,
+                    topic: part.topic.clone(),
+                    lane: part.lane,
+                    fetch_offset: part.next_offset,
+                }
             })
         });
         past_end.collect()
@@ -490,8 +516,9 @@ mod tests {
         let mut collector = new_collector(&[0], 1 << 20, 1 << 20);
         collector.enable_read_committed();
         assert!(collector.next_reads()[0].read_committed);
-        collector
-            .add_results(vec![read_result(0..2, 5).map(|result| ReadResult { stable_offset: Offset(2), ..result })]);
+        collector.add_results(vec![
+            read_result(0..2, 5).map(|result| ReadResult { stable_offset: Offset(2), ..result }),
+        ]);
         assert!(!collector.has_more() && !collector.is_stuck());
         let (responses, _) = collector.into_responses();
         assert_eq!((responses[0].last_stable_offset, responses[0].high_watermark), (2, 5));

@@ -60,9 +60,12 @@ async fn handle_fetch<C: Caller>(
         Err(error) => return (FetchResponse::default().with_error_code(error.code()), MemoryPermits::new()),
     };
     // Cap the response at the client's egress limit, because a larger one would be followed by a long throttle.
-    let egress_limit_bytes = caller.egress_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
-    let mut collector =
-        FetchCollector::new(resolve_partitions(caller, &pending_fetch.fetches), options.max_bytes.min(egress_limit_bytes));
+    let egress_limit_bytes =
+        caller.egress_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+    let mut collector = FetchCollector::new(
+        resolve_partitions(caller, &pending_fetch.fetches),
+        options.max_bytes.min(egress_limit_bytes),
+    );
     if options.read_committed {
         collector.enable_read_committed();
     }
@@ -134,7 +137,12 @@ fn resolve_partition(
     if topic.is_internal() && fetch_offset > 0 {
         return Err(ResponseError::OffsetOutOfRange);
     }
-    Ok(PartitionRead::new(topic.clone(), lane, Offset(fetch_offset), usize::try_from(params.max_bytes).unwrap_or(0)))
+    Ok(PartitionRead::new(
+        topic.clone(),
+        lane,
+        Offset(fetch_offset),
+        usize::try_from(params.max_bytes).unwrap_or(0),
+    ))
 }
 
 /// Reads until `min_bytes` are collected or the deadline passes.
@@ -184,7 +192,8 @@ async fn collect_batches<C: Caller>(
 async fn reject_offsets_past_end<C: Caller>(caller: &C, collector: &mut FetchCollector) {
     for past_end in collector.offsets_past_end() {
         let extents = caller.extents(past_end.topic.stream(), None).await;
-        let ends_before_offset = |extent: &Extent| extent.lane == past_end.lane && extent.end < past_end.fetch_offset;
+        let ends_before_offset =
+            |extent: &Extent| extent.lane == past_end.lane && extent.end < past_end.fetch_offset;
         if extents.is_ok_and(|extents| extents.iter().any(ends_before_offset)) {
             collector.reject(&past_end);
         }

@@ -65,5 +65,11 @@ pub(crate) fn session_request(version: i16, request: FetchRequest) -> SessionReq
         let key = |partition| PartitionKey { topic: topic_ref.clone(), partition };
         forgotten_partitions.extend(topic.partitions.into_iter().map(key));
     }
-    SessionRequest { session_id: request.session_id, epoch: request.session_epoch, uses_topic_ids, fetches, forgotten_partitions }
+    SessionRequest {
+        session_id: request.session_id,
+        epoch: request.session_epoch,
+        uses_topic_ids,
+        fetches,
+        forgotten_partitions,
+    }
 }

@@ -82,7 +82,10 @@ async fn returns_whole_batch_for_offset_inside_it() {
     let idle_partition = FetchedPartition { partition: 0, error: None, high_watermark: 0, offsets: vec![] };
     assert_eq!(
         fetched_partitions,
-        [idle_partition, FetchedPartition { partition: 1, error: None, high_watermark: 3, offsets: vec![0, 1, 2] }]
+        [
+            idle_partition,
+            FetchedPartition { partition: 1, error: None, high_watermark: 3, offsets: vec![0, 1, 2] }
+        ]
     );
 }
 
@@ -117,14 +120,19 @@ async fn rejects_out_of_range_offset_unless_mirror_may_lag() {
     client.backend.trim(client.lane, Offset(1));
     let errors = client.fetch_partitions(fetch_request("orders", &[(0, 0), (0, 3), (0, -1)])).await;
     assert!(
-        errors.iter().all(|fetched_partitions| fetched_partitions.error == Some(ResponseError::OffsetOutOfRange)),
+        errors
+            .iter()
+            .all(|fetched_partitions| fetched_partitions.error == Some(ResponseError::OffsetOutOfRange)),
         "{errors:?}"
     );
 
     // The client may have read further in `eu` than this mirror has replicated.
     let started = Instant::now();
     let past_end_response = client.fetch_partitions(fetch_request("eu.orders", &[(0, 5)])).await;
-    assert_eq!(past_end_response, [FetchedPartition { partition: 0, error: None, high_watermark: 1, offsets: vec![] }]);
+    assert_eq!(
+        past_end_response,
+        [FetchedPartition { partition: 0, error: None, high_watermark: 1, offsets: vec![] }]
+    );
     assert_eq!(started.elapsed().as_secs(), 10);
 }
 
@@ -136,7 +144,10 @@ async fn returns_partition_errors_immediately_alongside_data() {
     two_topic_request.topics.extend(fetch_request("clicks", &[(0, 0)]).topics);
     let fetched_partitions = client.fetch_partitions(two_topic_request).await;
     let unknown_topic_error = Some(ResponseError::UnknownTopicOrPartition);
-    let errors: Vec<_> = fetched_partitions.iter().map(|fetched_partitions| (fetched_partitions.partition, fetched_partitions.error)).collect();
+    let errors: Vec<_> = fetched_partitions
+        .iter()
+        .map(|fetched_partitions| (fetched_partitions.partition, fetched_partitions.error))
+        .collect();
     assert_eq!(errors, [(0, None), (3, unknown_topic_error), (0, unknown_topic_error)]);
     assert_eq!(fetched_partitions[0].offsets, [0]);
 
@@ -205,18 +216,26 @@ async fn session_serves_partitions_round_robin() {
         client.append(partition, &["b"]);
     }
     // Only one batch fits in each response.
-    let first_request = fetch_request("orders", &[(0, 0), (1, 0), (2, 0)]).with_max_bytes(1).with_session_epoch(0);
+    let first_request =
+        fetch_request("orders", &[(0, 0), (1, 0), (2, 0)]).with_max_bytes(1).with_session_epoch(0);
     let response = client.fetch(first_request).await;
     let session = response.session_id;
     let fetched_partitions: Vec<FetchedPartition> =
         response.responses.into_iter().flat_map(|topic| topic.partitions).map(decode_partition).collect();
-    assert!(session > 0 && fetched_partitions.len() == 3 && fetched_partitions[0].offsets == [0], "{fetched_partitions:?}");
+    assert!(
+        session > 0 && fetched_partitions.len() == 3 && fetched_partitions[0].offsets == [0],
+        "{fetched_partitions:?}"
+    );
     let mut served_order = Vec::new();
     for (epoch, changed) in [(1, (0, 1)), (2, (1, 1)), (3, (2, 1))] {
         let next_request = fetch_request("orders", &[changed]).with_max_bytes(1);
-        let fetched_partitions = client.fetch_partitions(next_request.with_session_id(session).with_session_epoch(epoch)).await;
+        let fetched_partitions =
+            client.fetch_partitions(next_request.with_session_id(session).with_session_epoch(epoch)).await;
         served_order.extend(
-            fetched_partitions.iter().filter(|fetched_partitions| !fetched_partitions.offsets.is_empty()).map(|fetched_partitions| fetched_partitions.partition),
+            fetched_partitions
+                .iter()
+                .filter(|fetched_partitions| !fetched_partitions.offsets.is_empty())
+                .map(|fetched_partitions| fetched_partitions.partition),
         );
     }
     assert_eq!(served_order, [1, 2, 0]);
@@ -228,7 +247,10 @@ async fn session_serves_partitions_round_robin() {
 async fn internal_topic_returns_empty_after_max_wait() {
     let (client, started) = (TestClient::new(), Instant::now());
     let fetched_partitions = client.fetch_partitions(fetch_request("__consumer_offsets", &[(0, 0)])).await;
-    assert_eq!(fetched_partitions, [FetchedPartition { partition: 0, error: None, high_watermark: 0, offsets: vec![] }]);
+    assert_eq!(
+        fetched_partitions,
+        [FetchedPartition { partition: 0, error: None, high_watermark: 0, offsets: vec![] }]
+    );
     assert!(started.elapsed() >= Duration::from_secs(10));
     let past_end_response = client.fetch_partitions(fetch_request("__consumer_offsets", &[(0, 1)])).await;
     assert_eq!(past_end_response[0].error, Some(ResponseError::OffsetOutOfRange));
@@ -238,7 +260,10 @@ async fn internal_topic_returns_empty_after_max_wait() {
 async fn counts_response_bytes_once_and_reports_throttle_time() {
     let client = TestClient::new();
     let both_partitions = || fetch_request("orders", &[(0, 0), (1, 0)]);
-    assert_eq!((client.fetch(both_partitions()).await.throttle_time_ms, client.backend.egress()), (0, vec![]));
+    assert_eq!(
+        (client.fetch(both_partitions()).await.throttle_time_ms, client.backend.egress()),
+        (0, vec![])
+    );
     client.append(0, &["a"]);
     client.append(1, &["b"]);
     client.backend.throttle_reading(std::time::Duration::from_secs(2));

@@ -90,7 +90,8 @@ impl<'a> ResolvedCommit<'a> {
     ) -> Result<ValidatedCommit<C>, ResponseError> {
         let Self { request, topics: resolved_topic, lanes } = self;
         let name = GroupName::resolve(session.caller(), &request.group_id)?;
-        let (mut offsets_by_stream, mut partitions) = (BTreeMap::<StreamId, StreamOffsets>::new(), Vec::new());
+        let (mut offsets_by_stream, mut partitions) =
+            (BTreeMap::<StreamId, StreamOffsets>::new(), Vec::new());
         for ((topic, resolved_topic), lanes) in request.topics.iter().zip(resolved_topic).zip(lanes) {
             // The internal topic has no events. Pattern subscribers commit it along with other topics, so ignore it
             // instead of failing.

@@ -64,7 +64,8 @@ pub(crate) async fn consumer_group_heartbeat<C: Caller>(
     let response = ConsumerGroupHeartbeatResponse::default();
     // Older clients expect the server to generate the member id.
     let needs_member_id = request.member_id.is_empty() && request.member_epoch == 0;
-    let member = if needs_member_id { Uuid::new_v4().to_string().into() } else { owned_str(&request.member_id) };
+    let member =
+        if needs_member_id { Uuid::new_v4().to_string().into() } else { owned_str(&request.member_id) };
     match handle_heartbeat(session, &member, &request).await {
         Ok(result) => response
             .with_member_id(Some(str_bytes(member)))
@@ -195,10 +196,11 @@ async fn resolve_subscription<C: Caller>(
         group.and_then(|group| group.with_members(subscription)).ok_or(ResponseError::UnknownMemberId)?
     };
     let requested_subscription = request.subscribed_topic_names.as_ref();
-    let topic_names =
-        requested_subscription.map_or(topic_names, |names| names.iter().map(|name| owned_str(name)).collect());
+    let topic_names = requested_subscription
+        .map_or(topic_names, |names| names.iter().map(|name| owned_str(name)).collect());
     let requested_subscription = request.subscribed_topic_regex.as_deref().map(owned_str);
-    let pattern = requested_subscription.or_else(|| previous_match.as_ref().map(|previous_match| previous_match.pattern.clone()));
+    let pattern = requested_subscription
+        .or_else(|| previous_match.as_ref().map(|previous_match| previous_match.pattern.clone()));
     let Some(pattern) = pattern.filter(|pattern| !pattern.is_empty()) else { return Ok((topic_names, None)) };
     Ok((topic_names, Some(session.groups().patterns.find(session.caller(), pattern, previous_match).await?)))
 }
@@ -235,12 +237,13 @@ async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<Des
         Some(description.with_members(members))
     };
     let visible_groups = permissions::permitted_groups(session, permissions::VIEW_PERMISSION, &name).await?;
-    let merged_description = visible_groups.iter().filter_map(|group| group.with_members(describe_members)).reduce(
-        |mut merged, other_description| {
+    let merged_description = visible_groups
+        .iter()
+        .filter_map(|group| group.with_members(describe_members))
+        .reduce(|mut merged, other_description| {
             merged.members.extend(other_description.members);
             merged
-        },
-    );
+        });
     // GROUP_ID_NOT_FOUND makes clients fall back to DescribeGroups, which handles classic groups.
     merged_description.ok_or(ResponseError::GroupIdNotFound)
 }

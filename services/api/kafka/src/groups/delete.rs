@@ -14,7 +14,10 @@ use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::{ApiError, v1};
 
 use super::commit::{StreamOffsets, commit_stream};
-use super::native_groups::{delete_group, get_consumer_group, get_group_or_queue, list_consumer_groups, list_groups_and_queues, resume_positions, stream_name, stream_ref};
+use super::native_groups::{
+    delete_group, get_consumer_group, get_group_or_queue, list_consumer_groups, list_groups_and_queues,
+    resume_positions, stream_name, stream_ref,
+};
 use super::share::has_members;
 use super::{error_code, permissions};
 use crate::coordinator::GroupName;
@@ -31,7 +34,9 @@ pub(crate) async fn delete_groups<C: Caller>(
     let mut results = Vec::with_capacity(request.groups_names.len());
     for id in request.groups_names {
         let delete_result = delete_idle_group(session, &id).await;
-        results.push(DeletableGroupResult::default().with_error_code(error_code(delete_result)).with_group_id(id));
+        results.push(
+            DeletableGroupResult::default().with_error_code(error_code(delete_result)).with_group_id(id),
+        );
     }
     DeleteGroupsResponse::default().with_results(results)
 }
@@ -58,7 +63,8 @@ async fn delete_idle_group<C: Caller>(session: &Session<C>, id: &str) -> Result<
     // Check deletion protection up front, so that a group is never partly deleted. The first stream is skipped,
     // because its delete call checks it.
     for group in native_groups.iter().skip(1) {
-        let details = get_group_or_queue(caller, stream_name(group), &name.name).await.map_err(group_error)?;
+        let details =
+            get_group_or_queue(caller, stream_name(group), &name.name).await.map_err(group_error)?;
         if details.is_some_and(|details| details.deletion_protection) {
             return Err(ResponseError::PolicyViolation);
         }
@@ -82,7 +88,8 @@ pub(crate) async fn offset_delete<C: Caller>(
     };
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
-        let partition_indexes: Vec<i32> = topic.partitions.iter().map(|partition| partition.partition_index).collect();
+        let partition_indexes: Vec<i32> =
+            topic.partitions.iter().map(|partition| partition.partition_index).collect();
         let status = error_code(delete_offsets(session, &name, &topic.name, &partition_indexes).await);
         let partitions = partition_indexes.into_iter().map(|index| {
             OffsetDeleteResponsePartition::default().with_partition_index(index).with_error_code(status)
@@ -94,7 +101,10 @@ pub(crate) async fn offset_delete<C: Caller>(
 }
 
 /// Resolves a group id, and checks that the group exists on some stream.
-async fn resolve_existing_group<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, ResponseError> {
+async fn resolve_existing_group<C: Caller>(
+    session: &Session<C>,
+    id: &str,
+) -> Result<GroupName, ResponseError> {
     let name = GroupName::resolve(session.caller(), id)?;
     session.groups().load(session.caller(), &name).await?;
     let native_groups = list_consumer_groups(session.caller(), name.name.as_str()).await;
@@ -137,8 +147,9 @@ async fn delete_lane_offsets<C: Caller>(
         return Ok(());
     }
     let remaining_positions = committed.into_iter().filter(|(lane, _)| !lanes_to_delete.contains(lane));
-    let lanes: BTreeMap<Lane, (Offset, String)> =
-        remaining_positions.map(|(lane, committed)| (lane, (Offset(committed.next), committed.note))).collect();
+    let lanes: BTreeMap<Lane, (Offset, String)> = remaining_positions
+        .map(|(lane, committed)| (lane, (Offset(committed.next), committed.note)))
+        .collect();
     // A reset clears all of a group's commits, so reset it to the remaining positions and commit them again. As in
     // Kafka, the group still exists if none remain.
     let mut cursor = Cursor::start(stream.id);

@@ -16,7 +16,10 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_types::{Lane, Partition, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::native_groups::{committed_positions, get_consumer_group, list_consumer_groups, resume_positions, run_concurrently, stream_name};
+use super::native_groups::{
+    committed_positions, get_consumer_group, list_consumer_groups, resume_positions, run_concurrently,
+    stream_name,
+};
 use super::notes::{self, CommittedOffset, NO_LEADER_EPOCH};
 use super::str_bytes;
 use crate::coordinator::GroupName;
@@ -60,7 +63,8 @@ impl PartitionOffset {
     }
 
     fn from_committed(topic: &Topic, partition: i32, entry: &v1::CommittedLane) -> Self {
-        let CommittedOffset { offset, epoch: leader_epoch, metadata } = notes::decode(entry.next, &entry.note);
+        let CommittedOffset { offset, epoch: leader_epoch, metadata } =
+            notes::decode(entry.next, &entry.note);
         // Omit the leader epoch for a mirror. A client would use it to validate its offset, and if a failed-over group
         // is ahead of this mirror, it would assume that the log was truncated instead of waiting.
         let leader_epoch = if topic.is_local() { leader_epoch } else { NO_LEADER_EPOCH };
@@ -90,7 +94,9 @@ pub(crate) async fn offset_fetch<C: Caller>(
         };
         topics.into_iter().map(requested_topics).collect::<Vec<RequestedTopic>>()
     });
-    match fetch_offsets(session, &request.group_id, None, requested_topics.clone(), request.require_stable).await {
+    match fetch_offsets(session, &request.group_id, None, requested_topics.clone(), request.require_stable)
+        .await
+    {
         Ok(offsets) => response.with_topics(offsets.into_iter().map(topic_response).collect()),
         // Version 1 has no top-level error code.
         Err(error) if version == 1 => {
@@ -180,7 +186,10 @@ async fn fetch_offsets<C: Caller>(
             .await
             .map_err(|error| error_codes::group_error(&error));
     };
-    let topics = requested_topics.iter().map(|requested_topics| find::by_name(caller, &requested_topics.name)).collect();
+    let topics = requested_topics
+        .iter()
+        .map(|requested_topics| find::by_name(caller, &requested_topics.name))
+        .collect();
     let topics: Vec<Result<Topic, ApiError>> = run_concurrently(topics).await;
     let stream_topics = topics.iter().flatten().filter(|topic| !topic.is_internal());
     let streams: BTreeMap<StreamId, &Arc<StreamView>> =
@@ -273,7 +282,8 @@ async fn fetch_all_offsets<C: Caller>(
     unstable_lanes: &[Lane],
 ) -> Result<Vec<TopicOffsets>, ApiError> {
     let streams = list_consumer_groups(caller, name.name.as_str()).await?;
-    let groups = streams.iter().map(|group| get_consumer_group(caller, stream_name(group), &name.name)).collect();
+    let groups =
+        streams.iter().map(|group| get_consumer_group(caller, stream_name(group), &name.name)).collect();
     let mut topics: BTreeMap<String, Vec<PartitionOffset>> = BTreeMap::new();
     for group in run_concurrently(groups).await {
         for (lane, entry) in committed_positions(group?) {

@@ -149,8 +149,9 @@ async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<Des
     let caller = session.caller();
     let name = GroupName::resolve(caller, id)?;
     let visible_groups = permissions::permitted_groups(session, permissions::VIEW_PERMISSION, &name).await?;
-    let description =
-        visible_groups.iter().filter_map(|group| group.with_members(|members| describe_members(caller, members)));
+    let description = visible_groups
+        .iter()
+        .filter_map(|group| group.with_members(|members| describe_members(caller, members)));
     let merged_description = description.reduce(|mut combined, other_description| {
         combined.members.extend(other_description.members);
         combined
@@ -169,7 +170,9 @@ async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<Des
     let mut members: BTreeMap<String, (String, Vec<TopicPartition>)> = BTreeMap::new();
     for group in listed_groups.iter().filter(|group| group.members > 0) {
         let stream = stream_name(group);
-        let Some(group) = get_consumer_group(caller, stream, &name.name).await.map_err(group_error)? else { continue };
+        let Some(group) = get_consumer_group(caller, stream, &name.name).await.map_err(group_error)? else {
+            continue;
+        };
         let topics: Vec<String> = caller
             .cached_stream(stream)
             .map(|stream| names::topics_by_name(&[stream]).into_keys().collect())
@@ -219,10 +222,11 @@ fn describe_members<C: Caller>(caller: &C, members: &Members) -> Option<Describe
 
 fn describe_consumer_group<C: Caller>(caller: &C, modern: &ConsumerGroup) -> DescribedGroup {
     let members = modern.members().iter().map(|(id, member)| {
-        let assigned_partitions = partitions_by_topic(member.assignment()).into_iter().filter_map(|(id, partitions)| {
-            let name = TopicName(str_bytes(find::by_id(caller, id)?.name()));
-            Some(TopicPartition::default().with_topic(name).with_partitions(partitions))
-        });
+        let assigned_partitions =
+            partitions_by_topic(member.assignment()).into_iter().filter_map(|(id, partitions)| {
+                let name = TopicName(str_bytes(find::by_id(caller, id)?.name()));
+                Some(TopicPartition::default().with_topic(name).with_partitions(partitions))
+            });
         DescribedGroupMember::default()
             .with_member_id(str_bytes(id))
             .with_group_instance_id(member.instance.as_ref().map(str_bytes))

@@ -149,7 +149,8 @@ async fn handle_join<C: Caller>(
 
 /// Returns the topics in a member's standard consumer subscription. Empty for other protocol types.
 fn subscribed_topics(join: &JoinRequest) -> Vec<StrBytes> {
-    let first_protocol = join.profile.protocols.first().filter(|_| *join.protocol_type == *CONSUMER_PROTOCOL_TYPE);
+    let first_protocol =
+        join.profile.protocols.first().filter(|_| *join.protocol_type == *CONSUMER_PROTOCOL_TYPE);
     let mut metadata = first_protocol.map(|protocol| protocol.metadata.clone()).unwrap_or_default();
     // Later versions only append fields, so decode as version 0.
     let subscription = metadata.try_get_i16().ok().and_then(|_| messages::read(metadata, 0).ok());
@@ -223,7 +224,8 @@ async fn remove_members<C: Caller>(
     let membership = session.groups().load(session.caller(), &name).await?;
     let mut permitted_groups = Vec::new();
     if members.iter().any(|member| member.member_id.is_empty()) {
-        permitted_groups = permissions::permitted_groups(session, permissions::CONSUME_PERMISSION, &name).await?;
+        permitted_groups =
+            permissions::permitted_groups(session, permissions::CONSUME_PERMISSION, &name).await?;
         if permitted_groups.is_empty() {
             let streams =
                 session.groups().active_groups(&name).pop().map(|group| group.streams()).unwrap_or_default();

@@ -52,8 +52,12 @@ fn owned_str(text: &str) -> Arc<str> {
 }
 
 /// Groups partition numbers by topic id.
-fn partitions_by_topic<'a>(assigned_partitions: impl Iterator<Item = &'a TopicPartition>) -> BTreeMap<Uuid, Vec<i32>> {
-    group_by_topic(assigned_partitions.map(|assigned_partitions| (*assigned_partitions, assigned_partitions.partition)))
+fn partitions_by_topic<'a>(
+    assigned_partitions: impl Iterator<Item = &'a TopicPartition>,
+) -> BTreeMap<Uuid, Vec<i32>> {
+    group_by_topic(
+        assigned_partitions.map(|assigned_partitions| (*assigned_partitions, assigned_partitions.partition)),
+    )
 }
 
 /// Groups per-partition values by topic id.

@@ -19,7 +19,10 @@ pub(super) fn stream_ref(stream: &str) -> v1::StreamRef {
 ///
 /// # Errors
 /// The backend cannot list all groups at the moment.
-pub(super) async fn list_consumer_groups<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::GroupSummary>, ApiError> {
+pub(super) async fn list_consumer_groups<C: Caller>(
+    caller: &C,
+    name: &str,
+) -> Result<Vec<v1::GroupSummary>, ApiError> {
     Ok(list_groups_and_queues(caller, name).await?.0)
 }
 

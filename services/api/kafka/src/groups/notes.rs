@@ -50,8 +50,10 @@ pub(super) fn is_storable(committed: CommittedOffset<'_>) -> bool {
 
 /// Rebuilds a Kafka committed offset, leader epoch and metadata from a native position and its note.
 pub(super) fn decode(next_offset: u64, note: &str) -> CommittedOffset<'_> {
-    let (epoch, note) = parse_delimited_number::<i32>(note, EPOCH_DELIMITER).unwrap_or((NO_LEADER_EPOCH, note));
-    let negative_offset = parse_delimited_number::<i64>(note, OFFSET_DELIMITER).filter(|(offset, _)| next_offset == 0 && *offset < 0);
+    let (epoch, note) =
+        parse_delimited_number::<i32>(note, EPOCH_DELIMITER).unwrap_or((NO_LEADER_EPOCH, note));
+    let negative_offset = parse_delimited_number::<i64>(note, OFFSET_DELIMITER)
+        .filter(|(offset, _)| next_offset == 0 && *offset < 0);
     let (offset, metadata) = negative_offset.unwrap_or((next_offset.cast_signed(), note));
     CommittedOffset { offset, epoch, metadata }
 }
@@ -93,7 +95,10 @@ mod tests {
     #[test]
     fn decodes_notes_without_epoch() {
         assert_eq!(decode(7, "a"), CommittedOffset { offset: 7, epoch: NO_LEADER_EPOCH, metadata: "a" });
-        assert_eq!(decode(0, "\0-2\0a"), CommittedOffset { offset: -2, epoch: NO_LEADER_EPOCH, metadata: "a" });
+        assert_eq!(
+            decode(0, "\0-2\0a"),
+            CommittedOffset { offset: -2, epoch: NO_LEADER_EPOCH, metadata: "a" }
+        );
     }
 
     #[test]

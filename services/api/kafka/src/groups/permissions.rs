@@ -130,7 +130,8 @@ pub(super) async fn check_view<C: Caller>(
     group: &GroupName,
     streams: &[StreamName],
 ) -> Result<(), ResponseError> {
-    require_permission(caller, VIEW_PERMISSION, group, streams.iter().map(ToString::to_string).collect()).await
+    require_permission(caller, VIEW_PERMISSION, group, streams.iter().map(ToString::to_string).collect())
+        .await
 }
 
 /// Checks that the client may consume as a group that reads these streams.
@@ -142,7 +143,8 @@ pub(super) async fn check_consume<C: Caller>(
     group: &GroupName,
     streams: &[StreamName],
 ) -> Result<(), ResponseError> {
-    require_permission(caller, CONSUME_PERMISSION, group, streams.iter().map(ToString::to_string).collect()).await
+    require_permission(caller, CONSUME_PERMISSION, group, streams.iter().map(ToString::to_string).collect())
+        .await
 }
 
 /// Builds a member's context from the requested topics that exist and that it may read as this group.
@@ -172,8 +174,10 @@ pub(super) async fn authorize_member<C: Caller>(
         .filter(|(stream, _)| !is_already_authorized(stream))
         .map(|(stream, name)| (*stream, group_resource_name(group, name.as_str())))
         .collect();
-    let permission_checks =
-        unchecked_streams.iter().map(|(_, resource)| is_allowed(caller, CONSUME_PERMISSION, resource.clone())).collect();
+    let permission_checks = unchecked_streams
+        .iter()
+        .map(|(_, resource)| is_allowed(caller, CONSUME_PERMISSION, resource.clone()))
+        .collect();
     let mut denied_streams = Vec::new();
     for ((stream, _), result) in unchecked_streams.iter().zip(run_concurrently(permission_checks).await) {
         if !result.map_err(|error| error_codes::group_error(&error))? {
@@ -183,8 +187,13 @@ pub(super) async fn authorize_member<C: Caller>(
     if streams.is_empty() && previous_streams.is_none() {
         // Treat an invalid stream name as a missing topic. A group authorization error would stop the client.
         let valid_names = topics.iter().filter_map(|topic| StreamName::new(*topic).ok());
-        require_permission(caller, CONSUME_PERMISSION, group, valid_names.map(|name| name.to_string()).collect())
-            .await?;
+        require_permission(
+            caller,
+            CONSUME_PERMISSION,
+            group,
+            valid_names.map(|name| name.to_string()).collect(),
+        )
+        .await?;
     }
     for stream in denied_streams {
         audit_denial(caller, CONSUME_PERMISSION, group, stream.as_str()).await;

@@ -131,7 +131,10 @@ impl Fixture {
         let first_join = self.join("billing", "").await;
         assert_eq!(first_join.error_code, ResponseError::MemberIdRequired.code());
         let join_response = self.join("billing", &first_join.member_id).await;
-        assert_eq!((join_response.error_code, &join_response.leader, join_response.members.len()), (0, &first_join.member_id, 1));
+        assert_eq!(
+            (join_response.error_code, &join_response.leader, join_response.members.len()),
+            (0, &first_join.member_id, 1)
+        );
         let assignment = SyncGroupRequestAssignment::default()
             .with_member_id(join_response.member_id.clone())
             .with_assignment(Bytes::from_static(b"all"));
@@ -215,8 +218,9 @@ async fn commits_fetches_and_deletes_group_offsets() {
         [unknown_member, unknown_code],
         "tools wait until there are no members"
     );
-    let fetched =
-        |topic: &str, partition, next_offset, note: &str| (topic.to_owned(), partition, next_offset, note.to_owned());
+    let fetched = |topic: &str, partition, next_offset, note: &str| {
+        (topic.to_owned(), partition, next_offset, note.to_owned())
+    };
     assert_eq!(
         fixture.fetch(Some(&["orders", "other"])).await,
         [
@@ -321,7 +325,8 @@ async fn consumer_protocol_member_receives_assignment() {
         .with_group_id(group_id("billing"))
         .with_member_id(str_bytes("m"))
         .with_member_epoch(join_response.member_epoch);
-    let owned_partitions = TopicPartitions::default().with_topic_id(assigned[0].topic_id).with_partitions(vec![0, 1]);
+    let owned_partitions =
+        TopicPartitions::default().with_topic_id(assigned[0].topic_id).with_partitions(vec![0, 1]);
     let ack = heartbeat_request.clone().with_topic_partitions(Some(vec![owned_partitions]));
     let response = consumer_group_heartbeat(&fixture.session, 1, ack).await;
     assert_eq!(
@@ -359,7 +364,8 @@ async fn pattern_assigns_only_readable_topics() {
     let (heartbeat_request, topics) =
         send_heartbeat(join_request.with_subscribed_topic_regex(Some(str_bytes("o.*")))).await;
     assert_eq!(topics, ["orders"]);
-    let access_check_count = || fixture.backend.calls().iter().filter(|path| path.ends_with("CheckAccess")).count();
+    let access_check_count =
+        || fixture.backend.calls().iter().filter(|path| path.ends_with("CheckAccess")).count();
     let checks_before = access_check_count();
     send_heartbeat(heartbeat_request.clone()).await;
     assert_eq!(access_check_count(), checks_before, "nothing has changed");
@@ -413,7 +419,9 @@ async fn rejects_txn_commit_for_group_active_in_other_region() {
 
     let fixture = Fixture::new();
     let local_region = fixture.session.caller().cluster_info().region.to_string();
-    for (active_region, error) in [(local_region, 0), ("far".to_owned(), ResponseError::UnknownMemberId.code())] {
+    for (active_region, error) in
+        [(local_region, 0), ("far".to_owned(), ResponseError::UnknownMemberId.code())]
+    {
         fixture.backend.on(move |_: v1::GetGroupRequest| {
             let group = v1::Group { active_region: active_region.clone(), ..v1::Group::default() };
             Ok(v1::GetGroupResponse { group: Some(group) })

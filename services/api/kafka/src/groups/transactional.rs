@@ -88,7 +88,8 @@ async fn check_group_is_local<C: Caller>(
     if proxy.is_some_and(|proxy| matches!(proxy.status(), ProxyStatus::Joined { .. })) {
         return Ok(());
     }
-    let native_group = native_groups::get_group_or_queue(caller, positions.stream_name.as_str(), &name.name).await;
+    let native_group =
+        native_groups::get_group_or_queue(caller, positions.stream_name.as_str(), &name.name).await;
     let Some(native_group) = native_group.map_err(|error| error_codes::group_error(&error))? else {
         return Ok(());
     };

@@ -80,8 +80,8 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
     let mut outbox = Outbox::default();
     let mut allows_pipelining = true;
     let outcome = loop {
-        let has_capacity =
-            in_flight.len() + outbox.len() < MAX_IN_FLIGHT_REQUESTS && (allows_pipelining || in_flight.is_empty());
+        let has_capacity = in_flight.len() + outbox.len() < MAX_IN_FLIGHT_REQUESTS
+            && (allows_pipelining || in_flight.is_empty());
         tokio::select! {
             biased;
             Some(result) = in_flight.next(), if !in_flight.is_empty() => match result {
@@ -133,7 +133,9 @@ async fn run_step<C: Caller>(step: FrameAction<C>) -> Result<Option<Response>, D
         sleep(AUTH_FAILURE_DELAY).await;
     }
     match step {
-        FrameAction::Respond(bytes) | FrameAction::Reject(bytes) => Ok(Some(Response { bytes, _permits: Vec::new() })),
+        FrameAction::Respond(bytes) | FrameAction::Reject(bytes) => {
+            Ok(Some(Response { bytes, _permits: Vec::new() }))
+        }
         FrameAction::Dispatch { session, request, permit } => {
             let response = answer(&session, request).await?;
             drop(permit);

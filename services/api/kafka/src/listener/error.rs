@@ -69,9 +69,9 @@ impl ErrorLog {
 
     fn should_warn(&self, reason: &str) -> bool {
         let mut last_warning = self.0.lock();
-        let is_repeat = last_warning
-            .as_ref()
-            .is_some_and(|(last_reason, logged_at)| last_reason == reason && logged_at.elapsed() < LOG_REPEAT_INTERVAL);
+        let is_repeat = last_warning.as_ref().is_some_and(|(last_reason, logged_at)| {
+            last_reason == reason && logged_at.elapsed() < LOG_REPEAT_INTERVAL
+        });
         if !is_repeat {
             *last_warning = Some((reason.to_owned(), Instant::now()));
         }

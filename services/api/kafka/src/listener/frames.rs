@@ -95,11 +95,17 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
         let mut direction = None;
         if bytes >= API_KEY_BYTES {
             self.fill_with_timeout(LENGTH_PREFIX_BYTES + API_KEY_BYTES, READ_TIMEOUT).await?;
-            direction = quota_direction(i16::from_be_bytes([self.buffer[LENGTH_PREFIX_BYTES], self.buffer[LENGTH_PREFIX_BYTES + 1]]));
+            direction = quota_direction(i16::from_be_bytes([
+                self.buffer[LENGTH_PREFIX_BYTES],
+                self.buffer[LENGTH_PREFIX_BYTES + 1],
+            ]));
         }
         if bytes > MAX_UNAUTHENTICATED_BYTES {
-            let api_limit_bytes =
-                if direction == Some(Direction::Produce) { MAX_PRODUCE_BYTES } else { MAX_OTHER_REQUEST_BYTES };
+            let api_limit_bytes = if direction == Some(Direction::Produce) {
+                MAX_PRODUCE_BYTES
+            } else {
+                MAX_OTHER_REQUEST_BYTES
+            };
             let limit = api_limit_bytes.min(listener.settings.max_request_bytes);
             if bytes > limit {
                 return Err(ConnectionError::TooLarge { bytes, limit });

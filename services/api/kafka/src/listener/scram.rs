@@ -45,8 +45,10 @@ impl Challenge {
         }
         // Read only the user and nonce attributes, and ignore any extensions after them.
         let mut attributes = client_first.split(',');
-        let mut next_attribute = |name| attributes.next()?.strip_prefix(name).filter(|value| !value.is_empty());
-        let (user, client_nonce) = (next_attribute("n=").ok_or(MALFORMED_MESSAGE)?, next_attribute("r=").ok_or(MALFORMED_MESSAGE)?);
+        let mut next_attribute =
+            |name| attributes.next()?.strip_prefix(name).filter(|value| !value.is_empty());
+        let (user, client_nonce) =
+            (next_attribute("n=").ok_or(MALFORMED_MESSAGE)?, next_attribute("r=").ok_or(MALFORMED_MESSAGE)?);
         if !authzid.is_empty() && authzid.strip_prefix("a=") != Some(user) {
             return Err("acting as another user is not supported; omit the authorization id");
         }
@@ -72,7 +74,8 @@ impl Challenge {
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(MALFORMED_MESSAGE)?;
         let mut attributes = without_proof.split(',');
         let mut next_attribute = |name| attributes.next()?.strip_prefix(name);
-        let (header, nonce) = (next_attribute("c=").ok_or(MALFORMED_MESSAGE)?, next_attribute("r=").ok_or(MALFORMED_MESSAGE)?);
+        let (header, nonce) =
+            (next_attribute("c=").ok_or(MALFORMED_MESSAGE)?, next_attribute("r=").ok_or(MALFORMED_MESSAGE)?);
         // Some clients always send the default header here, and librdkafka before 2.6.1 prepends its own nonce a
         // second time.
         let header_matches = [self.gs2_header.as_str(), DEFAULT_GS2_HEADER]
@@ -124,8 +127,9 @@ mod tests {
         );
         let client_final =
             format!("c=biws,r={client_nonce}{server_nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
-        let signature =
-            Verifiers::new("pencil", salt).verify_proof(&challenge.parse_proof(&client_final).unwrap()).unwrap();
+        let signature = Verifiers::new("pencil", salt)
+            .verify_proof(&challenge.parse_proof(&client_final).unwrap())
+            .unwrap();
         assert_eq!(server_final(&signature), "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
     }
 

@@ -26,7 +26,9 @@ pub(super) async fn handle<C: Caller>(
     let producer = match (allocation, &request.transactional_id) {
         (Err(error), _) => Err(kafka_error(&error)),
         (Ok(new_producer), None) => Ok(v1::TransactionProducer { id: new_producer.id, epoch: 0 }),
-        (Ok(new_producer), Some(id)) => transactions::init_transactional_producer(caller, version, (id, &request), new_producer.id).await,
+        (Ok(new_producer), Some(id)) => {
+            transactions::init_transactional_producer(caller, version, (id, &request), new_producer.id).await
+        }
     };
     let response = InitProducerIdResponse::default();
     match producer {

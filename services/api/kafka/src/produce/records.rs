@@ -27,7 +27,8 @@ fn first_batch_len(records: &[u8]) -> Result<usize, ProduceError> {
         return Err(ProduceError::new(ResponseError::UnsupportedForMessageFormat, message));
     }
     let declared_length = records.get(layout::BATCH_LENGTH..).and_then(|rest| rest.first_chunk());
-    let declared_length = declared_length.map_or(0, |declared_length| u32::from_be_bytes(*declared_length) as usize);
+    let declared_length =
+        declared_length.map_or(0, |declared_length| u32::from_be_bytes(*declared_length) as usize);
     let length = layout::LEADER_EPOCH + declared_length;
     if (HEADER_BYTES..=records.len()).contains(&length) {
         return Ok(length);
@@ -50,7 +51,10 @@ mod tests {
     fn splits_concatenated_batches() {
         let (first_batch, second_batch) = (batch(&["a"]), batch(&["b", "c"]));
         assert_eq!(split_batches(first_batch.clone()), Ok(vec![first_batch.clone()]));
-        assert_eq!(split_batches([&first_batch[..], &second_batch[..]].concat().into()), Ok(vec![first_batch, second_batch]));
+        assert_eq!(
+            split_batches([&first_batch[..], &second_batch[..]].concat().into()),
+            Ok(vec![first_batch, second_batch])
+        );
     }
 
     #[test]

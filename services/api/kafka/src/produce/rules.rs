@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Event, Limits, Records, accept, decode, clear_transactional_flag,
-    set_transactional_flag,
+    BatchBuilder, BatchError, BatchView, Codec, Event, Limits, Records, accept, clear_transactional_flag,
+    decode, set_transactional_flag,
 };
 use meridian_types::Timestamp;
 
@@ -52,7 +52,10 @@ pub(super) fn apply(
                  producer's clock, or raise message.timestamp.before.max.ms or \
                  message.timestamp.after.max.ms"
                 );
-                ProduceError { invalid_event_indexes, ..ProduceError::new(ResponseError::InvalidTimestamp, message) }
+                ProduceError {
+                    invalid_event_indexes,
+                    ..ProduceError::new(ResponseError::InvalidTimestamp, message)
+                }
             },
         )?;
     }
@@ -125,7 +128,10 @@ mod tests {
             assert_eq!(apply("users", rules, keyed_batch.clone(), NOW), Ok(keyed_batch));
             let error = apply("users", rules, batch(codec, &[(None, 1), (Some("a"), 1), (None, 1)]), NOW)
                 .unwrap_err();
-            assert_eq!((error.error, error.invalid_event_indexes), (ResponseError::InvalidRecord, vec![0, 2]));
+            assert_eq!(
+                (error.error, error.invalid_event_indexes),
+                (ResponseError::InvalidRecord, vec![0, 2])
+            );
         }
     }
 

@@ -41,21 +41,32 @@ async fn returns_base_offset_per_partition() {
     let caller = backend.caller();
     let two_batches = [&batch(&["a", "b"])[..], &batch(&["c"])[..]].concat();
     let batches = vec![(2, two_batches.into()), (0, batch(&["d"]))];
-    assert_eq!(produce_outcomes(&caller, produce_request("orders", batches)).await, [(2, None, 0), (0, None, 0)]);
-    assert_eq!(produce_outcomes(&caller, produce_request("orders", vec![(2, batch(&["e"]))])).await, [(2, None, 3)]);
+    assert_eq!(
+        produce_outcomes(&caller, produce_request("orders", batches)).await,
+        [(2, None, 0), (0, None, 0)]
+    );
+    assert_eq!(
+        produce_outcomes(&caller, produce_request("orders", vec![(2, batch(&["e"]))])).await,
+        [(2, None, 3)]
+    );
 
     let no_acks = produce_request("orders", vec![(2, batch(&["f"]))]).with_acks(0);
     assert_eq!(handle(&caller, no_acks).await, None);
-    assert_eq!(produce_outcomes(&caller, produce_request("orders", vec![(2, batch(&["g"]))])).await, [(2, None, 5)]);
+    assert_eq!(
+        produce_outcomes(&caller, produce_request("orders", vec![(2, batch(&["g"]))])).await,
+        [(2, None, 5)]
+    );
 }
 
 #[tokio::test]
 async fn returns_log_start_offset() {
     let backend = FakeBackend::default();
-    let lane = Lane { stream: backend.create_stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+    let lane =
+        Lane { stream: backend.create_stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
     for log_start_offset in [0_i64, 2] {
         backend.trim(lane, Offset(log_start_offset.cast_unsigned()));
-        let response = handle(&backend.caller(), produce_request("orders", vec![(0, batch(&["a", "b"]))])).await;
+        let response =
+            handle(&backend.caller(), produce_request("orders", vec![(0, batch(&["a", "b"]))])).await;
         assert_eq!(response.unwrap().responses[0].partition_responses[0].log_start_offset, log_start_offset);
     }
 }
@@ -79,7 +90,10 @@ async fn rejects_invalid_partitions_independently() {
     assert_eq!(remote_topic_response.error_code, ResponseError::InvalidTopicException.code());
     assert!(remote_topic_response.error_message.as_ref().unwrap().ends_with("publish to topic orders"));
     let internal_topic_error = Some(ResponseError::InvalidTopicException);
-    assert_eq!(produce_outcomes(&caller, single_batch("__consumer_offsets")).await, [(0, internal_topic_error, -1)]);
+    assert_eq!(
+        produce_outcomes(&caller, single_batch("__consumer_offsets")).await,
+        [(0, internal_topic_error, -1)]
+    );
     let acks = Some(ResponseError::InvalidRequiredAcks);
     assert_eq!(produce_outcomes(&caller, single_batch("orders").with_acks(2)).await, [(0, acks, -1)]);
 }
@@ -89,7 +103,8 @@ async fn compacted_topic_rejects_keyless_events() {
     let backend = FakeBackend::default();
     backend.create_stream("users", 1);
     backend.compact("users");
-    let response = handle(&backend.caller(), produce_request("users", vec![(0, batch(&["a", "b"]))])).await.unwrap();
+    let response =
+        handle(&backend.caller(), produce_request("users", vec![(0, batch(&["a", "b"]))])).await.unwrap();
     let rejection = &response.responses[0].partition_responses[0];
     let indexes: Vec<i32> = rejection.record_errors.iter().map(|event| event.batch_index).collect();
     assert_eq!((rejection.error_code, indexes), (ResponseError::InvalidRecord.code(), vec![0, 1]));
@@ -147,7 +162,10 @@ impl Caller for GatedCaller {
         self.inner.can_publish(stream)
     }
 
-    async fn send_transaction_request(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
+    async fn send_transaction_request(
+        &self,
+        request: v1::TransactionRequest,
+    ) -> Result<v1::TransactionResponse, ApiError> {
         self.inner.send_transaction_request(request).await
     }
 
@@ -205,7 +223,10 @@ async fn submits_all_batches_on_first_poll() {
     caller.gate.close();
     let second_produce = produce_outcomes(&caller, produce_request("orders", vec![(63, batch(&["b"]))]));
     let (first_produce, second_produce) = tokio::join!(first_produce, second_produce);
-    assert_eq!((first_produce.unwrap().responses[0].partition_responses.len(), second_produce.len()), (200, 1));
+    assert_eq!(
+        (first_produce.unwrap().responses[0].partition_responses.len(), second_produce.len()),
+        (200, 1)
+    );
 }
 
 /// Without the start offset, the Java client resends the batch until its timeout expires.

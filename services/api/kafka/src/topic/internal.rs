@@ -104,11 +104,15 @@ mod tests {
     #[tokio::test]
     async fn reads_as_empty_alongside_real_lanes() {
         let backend = FakeBackend::default();
-        let orders =
-            Lane { stream: backend.create_stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+        let orders = Lane {
+            stream: backend.create_stream("orders", 1).id,
+            partition: Partition(0),
+            origin: LOCAL_ORIGIN,
+        };
         backend.append(orders, batch(&["a", "b"])).unwrap();
         let request = |lane| ReadRequest { lane, from: Offset::ZERO, max_bytes: 1, read_committed: false };
-        let results = read(&backend.caller(), [INTERNAL_LANE, orders, INTERNAL_LANE].map(request).to_vec()).await;
+        let results =
+            read(&backend.caller(), [INTERNAL_LANE, orders, INTERNAL_LANE].map(request).to_vec()).await;
         assert_eq!(results.into_iter().map(|results| results.unwrap().end.0).collect::<Vec<_>>(), [0, 2, 0]);
         let extents = extents(&backend.caller(), &stream(), None).await.unwrap();
         assert_eq!((extents.len(), extents[0].end), (1, Offset::ZERO));

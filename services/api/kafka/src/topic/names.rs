@@ -73,7 +73,11 @@ impl Topic {
 
     pub(crate) fn name(&self) -> String {
         let stream = &self.stream.name;
-        if self.writer_index == 0 { stream.to_string() } else { remote_name(&self.writer_index().region, stream) }
+        if self.writer_index == 0 {
+            stream.to_string()
+        } else {
+            remote_name(&self.writer_index().region, stream)
+        }
     }
 
     /// Returns the Kafka topic id. It changes when the region is restored or the stream is recreated.
@@ -108,7 +112,11 @@ impl Topic {
     pub(crate) fn lane(&self, partition: i32) -> Option<Lane> {
         let partition =
             u32::try_from(partition).ok().filter(|&partition| partition < self.stream.partitions)?;
-        Some(Lane { stream: self.stream.id, partition: Partition(partition), origin: self.writer_index().origin })
+        Some(Lane {
+            stream: self.stream.id,
+            partition: Partition(partition),
+            origin: self.writer_index().origin,
+        })
     }
 
     /// Length of the region prefix in the topic's name. If two topics have the same name, the shorter prefix wins.
@@ -274,7 +282,10 @@ mod tests {
     fn closed_incarnation_is_read_only_topic_with_new_id() {
         let original_topic = Topic::local(stream(7, "orders")).unwrap();
         let mut restored_stream = StreamView::clone(original_topic.stream());
-        restored_stream.writer_regions.extend(WriterRegion::closed(&original_topic.writer_index().region, original_topic.writer_index().origin));
+        restored_stream.writer_regions.extend(WriterRegion::closed(
+            &original_topic.writer_index().region,
+            original_topic.writer_index().origin,
+        ));
         restored_stream.writer_regions[0].origin.incarnation = Incarnation(2);
         let closed_topic = topics_by_name(&[Arc::new(restored_stream)]).remove("us-v1.orders").unwrap();
         assert_eq!((closed_topic.lane(1), closed_topic.is_local()), (original_topic.lane(1), false));
@@ -286,7 +297,8 @@ mod tests {
     fn partition_maps_to_writer_lane() {
         let orders = stream(7, "orders");
         let topic = Topic::for_origin(orders.clone(), orders.writer_regions[2].origin).unwrap();
-        let lane = Lane { stream: StreamId(7), partition: Partition(3), origin: orders.writer_regions[2].origin };
+        let lane =
+            Lane { stream: StreamId(7), partition: Partition(3), origin: orders.writer_regions[2].origin };
         assert_eq!((topic.lane(3), topic.lane(4), topic.lane(-1)), (Some(lane), None, None));
         assert_eq!((topic.leader_epoch(), topic.is_local()), (3, false));
         let codes = [-1, 2, 3, 4].map(|epoch| topic.epoch_error(epoch).map_or(0, |error| error.code()));

@@ -115,7 +115,8 @@ pub(crate) async fn create_acls<C: Caller>(
 
 async fn create_all<C: Caller>(caller: &C, creations: &[AclCreation]) -> CreateAclsResponse {
     let tenant = if creations.len() > MAX_ACLS_PER_REQUEST {
-        let message = format!("too many ACLs ({}): create at most {MAX_ACLS_PER_REQUEST} per request", creations.len());
+        let message =
+            format!("too many ACLs ({}): create at most {MAX_ACLS_PER_REQUEST} per request", creations.len());
         Err(TopicError::new(ResponseError::InvalidRequest, message))
     } else {
         caller_tenant(caller).await
@@ -230,7 +231,8 @@ mod tests {
         let stored_grants = grants.clone();
         // Return one grant per page.
         backend.on(move |request: v1::ListGrantsRequest| {
-            let (stored_grants, index) = (stored_grants.lock(), request.page_token.parse::<usize>().unwrap_or_default());
+            let (stored_grants, index) =
+                (stored_grants.lock(), request.page_token.parse::<usize>().unwrap_or_default());
             let next_page_token =
                 if index + 1 < stored_grants.len() { (index + 1).to_string() } else { String::new() };
             Ok(v1::ListGrantsResponse {
@@ -260,9 +262,13 @@ mod tests {
                 .with_operation(operation)
                 .with_permission_type(Acl::PERMISSION)
         };
-        let create_result = create_all(&caller, &[acl("orders", 3), acl("other", 4), acl("eu.orders", 3)]).await;
+        let create_result =
+            create_all(&caller, &[acl("orders", 3), acl("other", 4), acl("eu.orders", 3)]).await;
         create_result.encode(&mut BytesMut::new(), 3).unwrap();
-        assert_eq!(create_result.results.iter().map(|entry| entry.error_code).collect::<Vec<_>>(), [0, 0, 29]);
+        assert_eq!(
+            create_result.results.iter().map(|entry| entry.error_code).collect::<Vec<_>>(),
+            [0, 0, 29]
+        );
         assert_eq!(grants.lock().len(), 2);
 
         let match_all = DescribeAclsRequest::default()

@@ -27,7 +27,7 @@ use uuid::Uuid;
 
 use super::configs::config_source;
 use super::names::{self, Topic};
-use super::offsets::{extents_by_lane, extent_of};
+use super::offsets::{extent_of, extents_by_lane};
 use super::permissions::check_can_manage;
 use super::replicas::{broker_id, replica_count};
 use super::settings::{self, Configs, DEFAULT_PARTITIONS};
@@ -58,7 +58,8 @@ pub(crate) async fn create_topics<C: Caller>(
 async fn create_all<C: Caller>(caller: &C, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let timeout_ms = (!request.validate_only).then(|| propagation_timeout_ms(request.timeout_ms));
     let create_result =
-        join_bounded(request.topics.iter().map(|topic| create_topic(caller, topic, timeout_ms)).collect()).await;
+        join_bounded(request.topics.iter().map(|topic| create_topic(caller, topic, timeout_ms)).collect())
+            .await;
     let results = request.topics.iter().zip(create_result).map(|(topic, create_result)| {
         create_result
             .unwrap_or_else(|rejection| {
@@ -72,7 +73,10 @@ async fn create_all<C: Caller>(caller: &C, request: CreateTopicsRequest) -> Crea
 }
 
 /// Creates a topic with default settings. Succeeds if the topic already exists.
-pub(super) async fn create_default_topic<C: Caller>(caller: &C, name: TopicName) -> Result<(), ResponseError> {
+pub(super) async fn create_default_topic<C: Caller>(
+    caller: &C,
+    name: TopicName,
+) -> Result<(), ResponseError> {
     let requested =
         CreatableTopic::default().with_name(name).with_num_partitions(-1).with_replication_factor(-1);
     match create_topic(caller, &requested, Some(DEFAULT_PROPAGATION_TIMEOUT_MS)).await {
@@ -159,8 +163,10 @@ fn stream_settings(
         (-1, _) => DEFAULT_PARTITIONS.cast_signed(),
         (partitions, _) => partitions,
     };
-    let mut settings =
-        v1::StreamSettings { partitions: check_partition_count(partitions)?, ..v1::StreamSettings::default() };
+    let mut settings = v1::StreamSettings {
+        partitions: check_partition_count(partitions)?,
+        ..v1::StreamSettings::default()
+    };
     let mut configs = Configs::new();
     let mut entries = requested.configs.iter();
     entries
@@ -277,17 +283,19 @@ async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> Dele
     let by_name =
         request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
     let topics: Vec<DeleteTopicState> = request.topics.into_iter().chain(by_name).collect();
-    let delete_result = join_bounded(topics.iter().map(|topic| delete_topic(caller, topic, timeout_ms)).collect()).await;
-    let results = topics.into_iter().zip(delete_result).map(|(requested, delete_result)| match delete_result {
-        Ok(topic) => DeletableTopicResult::default()
-            .with_name(Some(TopicName(StrBytes::from_string(topic.name()))))
-            .with_topic_id(topic.id()),
-        Err(rejection) => DeletableTopicResult::default()
-            .with_name(requested.name)
-            .with_topic_id(requested.topic_id)
-            .with_error_code(rejection.controller_code())
-            .with_error_message(rejection.into_message()),
-    });
+    let delete_result =
+        join_bounded(topics.iter().map(|topic| delete_topic(caller, topic, timeout_ms)).collect()).await;
+    let results =
+        topics.into_iter().zip(delete_result).map(|(requested, delete_result)| match delete_result {
+            Ok(topic) => DeletableTopicResult::default()
+                .with_name(Some(TopicName(StrBytes::from_string(topic.name()))))
+                .with_topic_id(topic.id()),
+            Err(rejection) => DeletableTopicResult::default()
+                .with_name(requested.name)
+                .with_topic_id(requested.topic_id)
+                .with_error_code(rejection.controller_code())
+                .with_error_message(rejection.into_message()),
+        });
     DeleteTopicsResponse::default().with_responses(results.collect())
 }
 
@@ -330,7 +338,8 @@ pub(crate) async fn delete_records<C: Caller>(
 }
 
 async fn trim_all<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-    let trim_result = join_bounded(request.topics.iter().map(|topic| trim_topic(caller, topic)).collect()).await;
+    let trim_result =
+        join_bounded(request.topics.iter().map(|topic| trim_topic(caller, topic)).collect()).await;
     let results = request.topics.into_iter().zip(trim_result).map(|(topic, trim_result)| {
         let low_watermarks =
             trim_result.unwrap_or_else(|rejection| vec![Err(rejection.error); topic.partitions.len()]);
@@ -513,8 +522,11 @@ mod tests {
     async fn delete_records_respects_cleanup_policy() {
         for (policy, error) in [("compact", ResponseError::PolicyViolation.code()), ("compact,delete", 0)] {
             let backend = FakeBackend::default();
-            let lane =
-                Lane { stream: backend.create_stream("users", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+            let lane = Lane {
+                stream: backend.create_stream("users", 1).id,
+                partition: Partition(0),
+                origin: LOCAL_ORIGIN,
+            };
             backend.append(lane, batch(&["a"])).unwrap();
             backend.compact("users");
             backend.on(move |_: v1::GetStreamRequest| {

@@ -113,7 +113,9 @@ async fn read_configs<C: Caller>(
         RESOURCE_GROUP => Ok((group_configs::describe(caller, name).await?, false)),
         // An empty name requests the dynamic defaults for all brokers, of which there are none.
         RESOURCE_BROKER if name.is_empty() => Ok((Vec::new(), true)),
-        RESOURCE_BROKER if cluster.brokers.iter().any(|broker| broker_id(broker.node).to_string() == name) => {
+        RESOURCE_BROKER
+            if cluster.brokers.iter().any(|broker| broker_id(broker.node).to_string() == name) =>
+        {
             Ok((settings::broker_configs(replica_count(&cluster), &cluster), true))
         }
         RESOURCE_BROKER => {
@@ -192,13 +194,15 @@ async fn alter_all<C: Caller>(
     alterations: Vec<ConfigAlteration>,
     validate_only: bool,
 ) -> Vec<(ConfigAlteration, i16, Option<StrBytes>)> {
-    let alter_results =
-        join_bounded(alterations.iter().map(|alteration| alter_resource(caller, alteration, validate_only)).collect())
-            .await;
-    let results = alterations.into_iter().zip(alter_results).map(|(alteration, alter_results)| match alter_results {
-        Ok(()) => (alteration, 0, None),
-        Err(rejection) => (alteration, rejection.controller_code(), rejection.into_message()),
-    });
+    let alter_results = join_bounded(
+        alterations.iter().map(|alteration| alter_resource(caller, alteration, validate_only)).collect(),
+    )
+    .await;
+    let results =
+        alterations.into_iter().zip(alter_results).map(|(alteration, alter_results)| match alter_results {
+            Ok(()) => (alteration, 0, None),
+            Err(rejection) => (alteration, rejection.controller_code(), rejection.into_message()),
+        });
     results.collect()
 }
 
@@ -231,13 +235,16 @@ async fn alter_resource<C: Caller>(
     }
     let (stream, mut settings) = stream_catalog::get_stream(caller, &topic).await?;
     let previous_settings = settings.clone();
-    let mut configs = if alteration.replace_all { Configs::new() } else { settings::read_topic_configs(&settings) };
+    let mut configs =
+        if alteration.replace_all { Configs::new() } else { settings::read_topic_configs(&settings) };
     let change = |(name, operation, value): &(StrBytes, i8, Option<StrBytes>)| {
         settings::apply_config_change(&mut configs, name, *operation, value.as_deref())
     };
     let change_result = alteration.changes.iter().try_for_each(change);
     change_result
-        .and_then(|()| settings::write_topic_configs(&configs, &mut settings, replica_count(&caller.cluster_info())))
+        .and_then(|()| {
+            settings::write_topic_configs(&configs, &mut settings, replica_count(&caller.cluster_info()))
+        })
         .map_err(|reason| TopicError::new(ResponseError::InvalidConfig, reason))?;
     if validate_only {
         return check_can_manage(caller, topic.stream().name.as_str()).await;

@@ -73,7 +73,8 @@ fn kafka_principal(principal: &str) -> String {
 
 /// Returns the ACLs that are equivalent to a grant, or none if Kafka cannot express it.
 pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
-    let operation = ROLE_OPERATIONS.iter().find(|(role, _)| *role == grant.role).map(|(_, operation)| *operation);
+    let operation =
+        ROLE_OPERATIONS.iter().find(|(role, _)| *role == grant.role).map(|(_, operation)| *operation);
     let scope = grant.resource.strip_prefix(tenant).and_then(|resource| resource.strip_prefix('/'));
     let (Some(operation), Some(scope)) = (operation, scope) else { return Vec::new() };
     let acl = |resource_type, pattern_type, name: &str| Acl {
@@ -171,7 +172,8 @@ pub(super) fn grants_for(
     }
     let related_acls = |resource_type: i8, operation: i8| -> Vec<&AclCreation> {
         let is_related = |other_acl: &&AclCreation| {
-            (other_acl.resource_type, other_acl.operation, other_acl.permission_type) == (resource_type, operation, ALLOW)
+            (other_acl.resource_type, other_acl.operation, other_acl.permission_type)
+                == (resource_type, operation, ALLOW)
                 && other_acl.principal == acl.principal
         };
         creations.iter().filter(is_related).collect()
@@ -180,7 +182,9 @@ pub(super) fn grants_for(
     let is_read = acl.operation == READ || acl.resource_type == RESOURCE_GROUP;
     match (acl.resource_type, acl.operation) {
         (RESOURCE_TOPIC, CREATE)
-            if related_acls(RESOURCE_TOPIC, WRITE).iter().any(|other_acl| other_acl.resource_name == acl.resource_name) =>
+            if related_acls(RESOURCE_TOPIC, WRITE)
+                .iter()
+                .any(|other_acl| other_acl.resource_name == acl.resource_name) =>
         {
             // Accept CREATE without a grant, because `kafka-acls --producer` always adds it for brokers that create a
             // topic on the first write.
@@ -221,7 +225,9 @@ pub(super) fn grants_for(
     };
     let name = acl.resource_name.as_str();
     let resources = match acl.resource_pattern_type {
-        PATTERN_LITERAL if is_read && !groups.is_empty() && !groups.iter().any(|group| is_wildcard(group)) => {
+        PATTERN_LITERAL
+            if is_read && !groups.is_empty() && !groups.iter().any(|group| is_wildcard(group)) =>
+        {
             let mut resources = Vec::new();
             for group in &groups {
                 resources.push(format!("{name}@{}", group_ids::name_of(&group.resource_name)?));
@@ -340,7 +346,10 @@ mod tests {
         );
         assert_eq!(grants_of_request(&[group("*")]), [no_grants], "the tool asks for its topic by itself");
         let all_topics = acl(RESOURCE_TOPIC, PATTERN_LITERAL, "*", READ);
-        assert_eq!(grants_of_request(&[all_topics, group("billing")]), [rejection.clone(), rejection.clone()]);
+        assert_eq!(
+            grants_of_request(&[all_topics, group("billing")]),
+            [rejection.clone(), rejection.clone()]
+        );
         assert_eq!(
             grants_of_request(&[group("billing"), topic(CREATE)]),
             [rejection.clone(), rejection.clone()]
@@ -356,7 +365,10 @@ mod tests {
 
     #[test]
     fn grant_uses_native_group_name() {
-        let requested = [acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", READ), acl(RESOURCE_GROUP, PATTERN_LITERAL, "my group", READ)];
+        let requested = [
+            acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", READ),
+            acl(RESOURCE_GROUP, PATTERN_LITERAL, "my group", READ),
+        ];
         let resource = "shop/orders@_kafka.my_20group";
         assert_eq!(grants_of_request(&requested)[0], Ok(vec![format!("consumer {resource}")]));
         let grant =

@@ -8,7 +8,9 @@ use meridian_wire::{Reason, v1};
 use super::TopicError;
 use super::permissions::check_permission;
 use super::settings::{ConfigEntry, ConfigType, DELETE, SET};
-use crate::groups::{list_queue_settings, prepare_preset_queue, put_queue_settings, store_preset, stored_preset};
+use crate::groups::{
+    list_queue_settings, prepare_preset_queue, put_queue_settings, store_preset, stored_preset,
+};
 use crate::topic::internal::SHARE_STATE_STREAM;
 use crate::{Caller, group_ids};
 
@@ -100,7 +102,8 @@ pub(super) async fn alter<C: Caller>(
     let name = group_ids::name_of(id)?;
     let mut queues = list_queue_settings(caller, name.as_str()).await?;
     let preset = stored_preset(caller, &name).await?;
-    let sets_value = [queue_changes.lease_ms, queue_changes.max_tries].into_iter().flatten().any(|number| number > 0);
+    let sets_value =
+        [queue_changes.lease_ms, queue_changes.max_tries].into_iter().flatten().any(|number| number > 0);
     let needs_new_preset = queues.is_empty() && preset.is_none() && sets_value;
     // A client that may not store a preset in the catalog can still store it as a placeholder queue, if it has a grant
     // on `SHARE_STATE_STREAM`.
@@ -267,7 +270,10 @@ mod tests {
             assert!(queue_changes.record(key, SET, Some(value)).is_err(), "{key}");
         }
         for (key, value) in [(OFFSET_RESET_CONFIG, "earliest"), (ISOLATION_LEVEL, "read_committed")] {
-            assert_eq!((queue_changes.record(key, SET, Some(value)), &queue_changes), (Ok(()), &QueueChanges::default()));
+            assert_eq!(
+                (queue_changes.record(key, SET, Some(value)), &queue_changes),
+                (Ok(()), &QueueChanges::default())
+            );
         }
         queue_changes.record(LOCK_DURATION, SET, Some("15000")).unwrap();
         queue_changes.record(DELIVERY_LIMIT, DELETE, None).unwrap();

@@ -43,7 +43,8 @@ async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> Des
         Some(requested_topics) => {
             let mut seen_topic_ids = HashSet::new();
             for entry in requested_topics {
-                if let Some(topic) = visible_topics.get(entry.topic.as_str()).filter(|topic| seen_topic_ids.insert(topic.id()))
+                if let Some(topic) =
+                    visible_topics.get(entry.topic.as_str()).filter(|topic| seen_topic_ids.insert(topic.id()))
                 {
                     lookups.push(partition_sizes(caller, &cluster, topic, entry.partitions));
                 }
@@ -90,8 +91,11 @@ mod tests {
     #[tokio::test]
     async fn sizes_are_reported_for_all_partitions_or_the_requested_ones() {
         let backend = FakeBackend::default();
-        let lane =
-            Lane { stream: backend.create_stream("orders", 2).id, partition: Partition(1), origin: LOCAL_ORIGIN };
+        let lane = Lane {
+            stream: backend.create_stream("orders", 2).id,
+            partition: Partition(1),
+            origin: LOCAL_ORIGIN,
+        };
         backend.append(lane, batch(&["a"])).unwrap();
         let list_sizes = async |topics: Option<Vec<DescribableLogDirTopic>>| {
             let response =

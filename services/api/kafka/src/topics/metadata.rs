@@ -76,8 +76,10 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
             });
         }
     }
-    let permissions =
-        Permissions::load(caller, request.include_cluster_authorized_operations).await.cluster_operations().await;
+    let permissions = Permissions::load(caller, request.include_cluster_authorized_operations)
+        .await
+        .cluster_operations()
+        .await;
     MetadataResponse::default()
         .with_brokers(brokers(&cluster))
         .with_controller_id(broker_id(cluster.local_node))
@@ -120,7 +122,10 @@ async fn find_or_create<C: Caller>(
 
 /// Looks up a topic in local state only, as a Kafka broker does, because later requests on the connection wait for this
 /// response.
-fn find_topic_locally<C: Caller>(caller: &C, requested: &MetadataRequestTopic) -> Result<Topic, ResponseError> {
+fn find_topic_locally<C: Caller>(
+    caller: &C,
+    requested: &MetadataRequestTopic,
+) -> Result<Topic, ResponseError> {
     if !requested.topic_id.is_nil() {
         return find::by_id(caller, requested.topic_id).ok_or(ResponseError::UnknownTopicId);
     }
@@ -190,8 +195,10 @@ pub(crate) async fn describe_cluster<C: Caller>(
             .with_error_message(Some(StrBytes::from_static_str(message)))
             .with_endpoint_type(request.endpoint_type);
     }
-    let permissions =
-        Permissions::load(caller, request.include_cluster_authorized_operations).await.cluster_operations().await;
+    let permissions = Permissions::load(caller, request.include_cluster_authorized_operations)
+        .await
+        .cluster_operations()
+        .await;
     let brokers = brokers(&cluster).into_iter().map(|broker| {
         DescribeClusterBroker::default()
             .with_broker_id(broker.node_id)
@@ -262,7 +269,9 @@ async fn describe_page<C: Caller>(
             .with_is_internal(topic.is_hidden())
             .with_topic_authorized_operations(permissions.topic_operations(&topic).await)
             .with_partitions(
-                (first_partition..end_partition).map(|partition| partition_description(&topic, partition, &cluster)).collect(),
+                (first_partition..end_partition)
+                    .map(|partition| partition_description(&topic, partition, &cluster))
+                    .collect(),
             );
         response.topics.push(entry);
         if end_partition < topic.stream().partitions {
@@ -335,7 +344,11 @@ mod tests {
             let no_topics: [&str; 0] = [];
             assert_eq!(topic_summaries(&backend, version, None).await, all_topics);
             let for_empty_list = topic_summaries(&backend, version, Some(Vec::new())).await;
-            assert_eq!(for_empty_list, if version == 0 { &all_topics[..] } else { &no_topics[..] }, "{version}");
+            assert_eq!(
+                for_empty_list,
+                if version == 0 { &all_topics[..] } else { &no_topics[..] },
+                "{version}"
+            );
             let by_name = ["orders", "none", "orders"].map(request_topic).to_vec();
             assert_eq!(topic_summaries(&backend, version, Some(by_name)).await, ["orders 0", "none 3"]);
         }
@@ -346,7 +359,8 @@ mod tests {
         let backend = FakeBackend::default();
         let handler_backend = backend.clone();
         backend.on(move |request: v1::CreateStreamRequest| {
-            handler_backend.create_stream(&request.stream.unwrap().stream, request.settings.unwrap().partitions);
+            handler_backend
+                .create_stream(&request.stream.unwrap().stream, request.settings.unwrap().partitions);
             Ok(v1::CreateStreamResponse { created: true, ..v1::CreateStreamResponse::default() })
         });
         let by_name = || Some(["eu.bills", "shop.orders"].map(request_topic).to_vec());
@@ -381,8 +395,14 @@ mod tests {
         let response = build_metadata(&backend.caller(), 12, request).await;
         response.encode(&mut BytesMut::new(), 12).unwrap();
         let [known_topic, unknown_topic] = &response.topics[..] else { panic!("{:?}", response.topics) };
-        assert_eq!((known_topic.name.clone(), known_topic.partitions.len()), (Some(topic_name("eu.orders")), 3));
-        assert_eq!((unknown_topic.name.clone(), unknown_topic.topic_id, unknown_topic.error_code), (None, ids[1], 100));
+        assert_eq!(
+            (known_topic.name.clone(), known_topic.partitions.len()),
+            (Some(topic_name("eu.orders")), 3)
+        );
+        assert_eq!(
+            (unknown_topic.name.clone(), unknown_topic.topic_id, unknown_topic.error_code),
+            (None, ids[1], 100)
+        );
     }
 
     #[tokio::test]

@@ -90,13 +90,16 @@ async fn lookup_offsets<C: Caller>(
     // All searches start from the earliest requested timestamp and read forward.
     let earliest_timestamp =
         requested.partitions.iter().map(|partition| partition.timestamp).filter(|time| *time >= 0).min();
-    let since = earliest_timestamp.map(|time| Timestamp(time.saturating_sub(MAX_CLOCK_SKEW_MS).max(0).cast_unsigned()));
+    let since = earliest_timestamp
+        .map(|time| Timestamp(time.saturating_sub(MAX_CLOCK_SKEW_MS).max(0).cast_unsigned()));
     let (topic, mut extents) =
         topic_extents(caller, &requested.name, since).await.map_err(|error| error_codes::error(&error))?;
     if only_stable {
         for extent in extents.values_mut() {
-            (extent.end, extent.offset_at_time) =
-                (extent.stable_offset, extent.offset_at_time.filter(|position| *position < extent.stable_offset));
+            (extent.end, extent.offset_at_time) = (
+                extent.stable_offset,
+                extent.offset_at_time.filter(|position| *position < extent.stable_offset),
+            );
         }
     }
     let (mut seen_partitions, mut lookups) = (HashSet::new(), Vec::new());
@@ -110,16 +113,20 @@ async fn lookup_offsets<C: Caller>(
         lookups.push(find_offset(caller, extent, partition.timestamp));
     }
     let result =
-        requested.partitions.iter().zip(join_bounded(lookups).await).map(
-            |(partition, lookup_result)| match lookup_result {
+        requested.partitions.iter().zip(join_bounded(lookups).await).map(|(partition, lookup_result)| {
+            match lookup_result {
                 Ok((offset, timestamp)) => ListOffsetsPartitionResponse::default()
                     .with_partition_index(partition.partition_index)
                     .with_offset(offset)
                     .with_timestamp(timestamp)
-                    .with_leader_epoch(if version >= FIRST_EPOCH_VERSION { topic.leader_epoch() } else { -1 }),
+                    .with_leader_epoch(if version >= FIRST_EPOCH_VERSION {
+                        topic.leader_epoch()
+                    } else {
+                        -1
+                    }),
                 Err(error) => error_response(partition, error),
-            },
-        );
+            }
+        });
     Ok(result.collect())
 }
 
@@ -174,7 +181,9 @@ async fn find_offset<C: Caller>(
         _ => return Err(ResponseError::UnsupportedVersion),
     };
     // A retained batch can contain events from before the lane's start, so clamp the offset.
-    Ok(found_event.map_or((-1, -1), |found_event| (found_event.offset.max(extent.start).0.cast_signed(), found_event.timestamp)))
+    Ok(found_event.map_or((-1, -1), |found_event| {
+        (found_event.offset.max(extent.start).0.cast_signed(), found_event.timestamp)
+    }))
 }
 
 /// Returns a lane's extent, or a retriable error if no reachable node has the lane.
@@ -274,8 +283,11 @@ mod tests {
     #[tokio::test]
     async fn lists_offsets_by_position_and_timestamp() {
         let backend = FakeBackend::default();
-        let lane =
-            Lane { stream: backend.create_stream("orders", 2).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+        let lane = Lane {
+            stream: backend.create_stream("orders", 2).id,
+            partition: Partition(0),
+            origin: LOCAL_ORIGIN,
+        };
         for values in [&["a", "b", "c"][..], &["d"]] {
             backend.append(lane, batch(values)).unwrap();
         }
@@ -295,8 +307,13 @@ mod tests {
             }
         }
         let error_row = |error| (error, -1, -1, -1);
-        let with_duplicate =
-            query_offsets(&backend, 4, "orders", &[(0, LATEST_TIMESTAMP), (0, EARLIEST_TIMESTAMP), (2, LATEST_TIMESTAMP)]).await;
+        let with_duplicate = query_offsets(
+            &backend,
+            4,
+            "orders",
+            &[(0, LATEST_TIMESTAMP), (0, EARLIEST_TIMESTAMP), (2, LATEST_TIMESTAMP)],
+        )
+        .await;
         assert_eq!(with_duplicate, [(0, 4, -1, 1), error_row(42), error_row(3)]);
         assert_eq!(query_offsets(&backend, 4, "eu.orders", &[(0, LATEST_TIMESTAMP)]).await, [(0, 0, -1, 1)]);
         assert_eq!(query_offsets(&backend, 4, "none", &[(0, LATEST_TIMESTAMP)]).await, [error_row(3)]);

@@ -156,7 +156,10 @@ mod tests {
         let permissions = Permissions::load(&caller, true).await;
         let (view, write) = (operation_mask(&[DESCRIBE, DESCRIBE_CONFIGS]), operation_mask(&[WRITE]));
         assert_eq!(permissions.topic_operations(&Topic::local(orders.clone()).unwrap()).await, view | write);
-        assert_eq!(permissions.topic_operations(&Topic::for_origin(orders, REMOTE_ORIGIN).unwrap()).await, view);
+        assert_eq!(
+            permissions.topic_operations(&Topic::for_origin(orders, REMOTE_ORIGIN).unwrap()).await,
+            view
+        );
         assert_eq!(permissions.stream_operations("other").await, view);
         assert_eq!(permissions.cluster_operations().await, view | operation_mask(&[IDEMPOTENT_WRITE]));
         assert_eq!(Permissions::load(&caller, false).await.cluster_operations().await, UNKNOWN_OPERATIONS);

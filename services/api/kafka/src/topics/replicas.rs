@@ -50,13 +50,17 @@ mod tests {
         let cluster =
             ClusterInfo { brokers: [2, 3, 5, 7].map(broker).into(), ..backend.caller().cluster_info() };
         let leaders = vec![Some(NodeId(5)), None, Some(NodeId(4))];
-        let orders = Arc::new(StreamView { leaders, ..StreamView::clone(&backend.create_stream("orders", 3)) });
+        let orders =
+            Arc::new(StreamView { leaders, ..StreamView::clone(&backend.create_stream("orders", 3)) });
         let nodes = |topic: &Topic| [0, 1, 2].map(|partition| replica_nodes(topic, partition, &cluster));
         let ids = |ids: [i32; 3]| ids.map(BrokerId).to_vec();
         let local_topic = Topic::local(orders.clone()).unwrap();
         assert_eq!(nodes(&local_topic), [ids([5, 7, 2]), ids([3, 5, 7]), ids([5, 7, 2])]);
         let remote_topic = Topic::for_origin(orders, REMOTE_ORIGIN).unwrap();
         assert_eq!(nodes(&remote_topic), [ids([2, 3, 5]), ids([3, 5, 7]), ids([5, 7, 2])]);
-        assert!(replica_nodes(&local_topic, 0, &ClusterInfo { brokers: Vec::new(), ..cluster.clone() }).is_empty());
+        assert!(
+            replica_nodes(&local_topic, 0, &ClusterInfo { brokers: Vec::new(), ..cluster.clone() })
+                .is_empty()
+        );
     }
 }

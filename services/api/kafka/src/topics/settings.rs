@@ -209,7 +209,9 @@ fn validate(name: &str, value: &str, replicas: usize) -> Result<(), String> {
         COMPRESSION_TYPE if value != "producer" && parse_codec(value).is_none() => {
             invalid("expected producer, uncompressed, gzip, snappy, lz4 or zstd")
         }
-        TIMESTAMP_BEFORE_MAX_MS | TIMESTAMP_AFTER_MAX_MS | TIMESTAMP_DIFFERENCE_MAX_MS if number < 0 => invalid("expected 0 or more milliseconds"),
+        TIMESTAMP_BEFORE_MAX_MS | TIMESTAMP_AFTER_MAX_MS | TIMESTAMP_DIFFERENCE_MAX_MS if number < 0 => {
+            invalid("expected 0 or more milliseconds")
+        }
         MAX_COMPACTION_LAG if number != i64::MAX => invalid(
             "compaction never removes superseded events; to remove old events, set \
              cleanup.policy=compact,delete and retention.ms",
@@ -272,8 +274,9 @@ pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> Configs {
         let Some(effective_limit) = effective_limit else { continue };
         // Report the requested value if it was raised to the minimum.
         let requested = configs.get(name).and_then(|requested| requested.parse().ok());
-        let effective_limit =
-            requested.filter(|requested| clamp_retention(name, *requested) == effective_limit).unwrap_or(effective_limit);
+        let effective_limit = requested
+            .filter(|requested| clamp_retention(name, *requested) == effective_limit)
+            .unwrap_or(effective_limit);
         configs.insert(name.to_owned(), effective_limit.min(i64::MAX.cast_unsigned()).to_string());
     }
     // A retention limit that was set through another API adds `delete` to the policy.
@@ -295,15 +298,20 @@ pub(super) fn write_topic_configs(
 ) -> Result<(), String> {
     // Validate only changed values. Earlier releases accepted more, and those values must not block other changes.
     let previous_configs = read_topic_configs(settings);
-    let mut changed_configs = configs.iter().filter(|(name, value)| previous_configs.get(*name) != Some(*value));
+    let mut changed_configs =
+        configs.iter().filter(|(name, value)| previous_configs.get(*name) != Some(*value));
     changed_configs.try_for_each(|(name, value)| validate(name, value, replicas))?;
     let retains_all = !CleanupPolicy::from_list(configs.get(CLEANUP_POLICY)).delete;
     let retention_limit = |name: &str| {
         let retention_limit: Option<i64> = configs.get(name).and_then(|value| value.parse().ok());
-        retention_limit.and_then(|retention_limit| u64::try_from(retention_limit).ok()).filter(|_| !retains_all)
+        retention_limit
+            .and_then(|retention_limit| u64::try_from(retention_limit).ok())
+            .filter(|_| !retains_all)
     };
-    let effective_limit = |name: &str| retention_limit(name).map(|retention_limit| clamp_retention(name, retention_limit));
-    (settings.retention_ms, settings.retention_bytes) = (effective_limit(RETENTION_MS), effective_limit(RETENTION_BYTES));
+    let effective_limit =
+        |name: &str| retention_limit(name).map(|retention_limit| clamp_retention(name, retention_limit));
+    (settings.retention_ms, settings.retention_bytes) =
+        (effective_limit(RETENTION_MS), effective_limit(RETENTION_BYTES));
     settings
         .labels
         .retain(|key, _| key.strip_prefix(LABEL_PREFIX).is_none_or(|name| find_def(name).is_err()));
@@ -336,7 +344,8 @@ pub(super) fn apply_config_change(
     let value = match operation {
         SET => value.trim().to_owned(),
         APPEND | SUBTRACT if definition.kind == ConfigType::List => {
-            let current_list = configs.get(name).map(String::as_str).or(definition.default).unwrap_or_default();
+            let current_list =
+                configs.get(name).map(String::as_str).or(definition.default).unwrap_or_default();
             let mut items: Vec<&str> = split_list(current_list).filter(|part| !part.is_empty()).collect();
             if operation == SUBTRACT {
                 items.retain(|item| !split_list(value).any(|part| part == *item));
@@ -567,7 +576,8 @@ mod tests {
         apply_config_change(&mut entries, RETENTION_MS, SET, Some("60000")).unwrap();
         write_topic_configs(&entries, &mut settings, 3).unwrap();
         let config_entries = describe(&settings, 3);
-        let value = |name| config_entries.iter().find(|item| item.name == name).map(|item| item.value.as_str());
+        let value =
+            |name| config_entries.iter().find(|item| item.name == name).map(|item| item.value.as_str());
         assert_eq!((value(MAX_MESSAGE_BYTES), value(MAX_COMPACTION_LAG)), (Some("8388608"), None));
     }
 
@@ -602,7 +612,10 @@ mod tests {
         let settings = settings_with(&[("retention.ms", "60000"), ("flush.ms", "9")]).unwrap();
         let config_entries = describe(&settings, 3);
         let value = |name| {
-            config_entries.iter().find(|item| item.name == name).map(|item| (item.value.as_str(), item.is_set))
+            config_entries
+                .iter()
+                .find(|item| item.name == name)
+                .map(|item| (item.value.as_str(), item.is_set))
         };
         assert_eq!(value("retention.ms"), Some(("60000", true)));
         assert_eq!(value("flush.ms"), Some(("9", true)));
@@ -617,7 +630,11 @@ mod tests {
     fn derives_topic_rules_from_labels() {
         let rules = |entries: &[(&str, &str)]| topic_rules(&settings_with(entries).unwrap().labels);
         assert_eq!(
-            rules(&[(CLEANUP_POLICY, "delete"), (COMPRESSION_TYPE, "producer"), (TIMESTAMP_BEFORE_MAX_MS, UNLIMITED)]),
+            rules(&[
+                (CLEANUP_POLICY, "delete"),
+                (COMPRESSION_TYPE, "producer"),
+                (TIMESTAMP_BEFORE_MAX_MS, UNLIMITED)
+            ]),
             TopicRules::default()
         );
         assert!(

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
-use meridian_batch::{BatchView, Limits, decode, clear_transactional_flag};
+use meridian_batch::{BatchView, Limits, clear_transactional_flag, decode};
 use meridian_types::{Lane, Offset, Timestamp};
 
 use super::time_search::{TimestampSearch, TimestampedOffset, end_offset};
@@ -93,7 +93,9 @@ async fn scan_batches<C: Caller>(
     for batch in &read_result.batches {
         let view = BatchView::new(batch).map_err(|_| ResponseError::KafkaStorageError)?;
         next_offset = end_offset(&view);
-        if view.is_control() || best_event.is_some_and(|best_event| view.max_timestamp() < best_event.timestamp) {
+        if view.is_control()
+            || best_event.is_some_and(|best_event| view.max_timestamp() < best_event.timestamp)
+        {
             continue;
         }
         let records = decode(clear_transactional_flag(batch.clone()), &Limits::STORED)
@@ -102,7 +104,9 @@ async fn scan_batches<C: Caller>(
             records.filter(|record| (extent.start..extent.end).contains(&record.offset)).map(|record| {
                 TimestampedOffset { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() }
             });
-        *best_event = events.chain(*best_event).max_by_key(|found_event| (found_event.timestamp, Reverse(found_event.offset)));
+        *best_event = events
+            .chain(*best_event)
+            .max_by_key(|found_event| (found_event.timestamp, Reverse(found_event.offset)));
     }
     Ok(next_offset)
 }
@@ -117,8 +121,9 @@ async fn read_batches<C: Caller>(
     loop {
         let read_result =
             caller.read(vec![ReadRequest { lane, from, max_bytes, read_committed: false }]).await.pop();
-        let read_result =
-            read_result.ok_or(ResponseError::UnknownServerError)?.map_err(|error| error_codes::error(&error))?;
+        let read_result = read_result
+            .ok_or(ResponseError::UnknownServerError)?
+            .map_err(|error| error_codes::error(&error))?;
         if from < read_result.start {
             from = read_result.start;
         } else if read_result.batches.is_empty() && from < read_result.end {
@@ -141,8 +146,11 @@ mod tests {
     #[tokio::test]
     async fn finds_max_timestamp_anywhere_in_extent() {
         let backend = FakeBackend::default();
-        let lane =
-            Lane { stream: backend.create_stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+        let lane = Lane {
+            stream: backend.create_stream("orders", 1).id,
+            partition: Partition(0),
+            origin: LOCAL_ORIGIN,
+        };
         for offset in 0..5000 {
             let time = match offset {
                 7 | 900 => 90_000,
@@ -165,7 +173,11 @@ mod tests {
             let (start, end) = (Offset(start), Offset(end));
             let extent = Extent { lane, start, end, stable_offset: end, offset_at_time: None, bytes: 0 };
             let found_event = max_timestamp_event(&backend.caller(), extent).await.unwrap();
-            assert_eq!(found_event.map(|found_event| (found_event.offset.0, found_event.timestamp)), expected, "{start}..{end}");
+            assert_eq!(
+                found_event.map(|found_event| (found_event.offset.0, found_event.timestamp)),
+                expected,
+                "{start}..{end}"
+            );
         }
     }
 }

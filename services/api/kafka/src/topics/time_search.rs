@@ -6,7 +6,7 @@
 //! increase.
 
 use bytes::Bytes;
-use meridian_batch::{BatchView, Limits, decode, clear_transactional_flag};
+use meridian_batch::{BatchView, Limits, clear_transactional_flag, decode};
 use meridian_types::Offset;
 
 /// Number of sequential reads before the search switches to bisection.
@@ -51,8 +51,11 @@ impl TimestampSearch {
     /// Starts a search for the first event at or after the timestamp, between `from` and the end offset. No event
     /// before `from` may match.
     pub fn since(target_timestamp: i64, from: Offset, end_offset: Offset) -> Self {
-        let stage =
-            if from < end_offset { SearchStage::Scan { next_offset: from, reads_left: MAX_SCAN_READS } } else { SearchStage::Done(None) };
+        let stage = if from < end_offset {
+            SearchStage::Scan { next_offset: from, reads_left: MAX_SCAN_READS }
+        } else {
+            SearchStage::Done(None)
+        };
         Self { target_timestamp, end_offset, stage }
     }
 
@@ -84,13 +87,20 @@ impl TimestampSearch {
         let views = || batches.iter().filter_map(|batch| Some((batch, BatchView::new(batch).ok()?)));
         self.stage = match std::mem::replace(&mut self.stage, SearchStage::Done(None)) {
             SearchStage::Scan { reads_left, .. } => {
-                let mut candidates = views().filter(|(_, view)| view.max_timestamp() >= self.target_timestamp);
+                let mut candidates =
+                    views().filter(|(_, view)| view.max_timestamp() >= self.target_timestamp);
                 let found_event = candidates.find_map(|(batch, _)| self.first_match(batch, from));
-                match views().next_back().map(|(_, view)| end_offset(&view)).filter(|next_offset| *next_offset < self.end_offset) {
+                match views()
+                    .next_back()
+                    .map(|(_, view)| end_offset(&view))
+                    .filter(|next_offset| *next_offset < self.end_offset)
+                {
                     Some(next_offset) if found_event.is_none() && reads_left > 1 => {
                         SearchStage::Scan { next_offset, reads_left: reads_left - 1 }
                     }
-                    Some(next_offset) if found_event.is_none() => SearchStage::Bisect { low: next_offset, high: self.end_offset },
+                    Some(next_offset) if found_event.is_none() => {
+                        SearchStage::Bisect { low: next_offset, high: self.end_offset }
+                    }
                     _ => SearchStage::Done(found_event),
                 }
             }

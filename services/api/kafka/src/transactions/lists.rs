@@ -33,14 +33,22 @@ const STATE_NAMES: [(State, &str); 6] = [
 const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 fn state_name(transaction: &v1::StoredTransaction) -> StrBytes {
-    let name = STATE_NAMES.iter().find(|(state, _)| *state == transaction.state()).map_or("", |(_, name)| name);
+    let name =
+        STATE_NAMES.iter().find(|(state, _)| *state == transaction.state()).map_or("", |(_, name)| name);
     StrBytes::from_static_str(name)
 }
 
-async fn fetch_transactions<C: Caller>(caller: &C, ids: Vec<String>) -> Result<Vec<v1::StoredTransaction>, ResponseError> {
+async fn fetch_transactions<C: Caller>(
+    caller: &C,
+    ids: Vec<String>,
+) -> Result<Vec<v1::StoredTransaction>, ResponseError> {
     let request =
         v1::TransactionRequest { ask: Some(Ask::List(List { ids })), ..v1::TransactionRequest::default() };
-    caller.send_transaction_request(request).await.map(|response| response.listed).map_err(|error| kafka_error(&error))
+    caller
+        .send_transaction_request(request)
+        .await
+        .map(|response| response.listed)
+        .map_err(|error| kafka_error(&error))
 }
 
 /// Handles ListTransactions. Clients merge the responses of all nodes, so only the coordinator returns transactions.
@@ -51,7 +59,9 @@ pub(crate) async fn list_transactions<C: Caller>(
 ) -> ListTransactionsResponse {
     let caller = session.caller();
     let transactions = match caller.coordinator(COORDINATOR_KEY) {
-        Some(node) if node == caller.cluster_info().local_node => fetch_transactions(caller, Vec::new()).await,
+        Some(node) if node == caller.cluster_info().local_node => {
+            fetch_transactions(caller, Vec::new()).await
+        }
         Some(_) => Ok(Vec::new()),
         None => Err(ResponseError::CoordinatorLoadInProgress),
     };

@@ -198,7 +198,10 @@ pub(crate) async fn end_txn<C: Caller>(
 pub(crate) async fn pending_offset_lanes<C: Caller>(caller: &C, group: &str) -> Result<Vec<Lane>, ApiError> {
     let operation = Some(Ask::MovingGroup(group.to_owned()));
     let response = caller
-        .send_transaction_request(v1::TransactionRequest { ask: operation, ..v1::TransactionRequest::default() })
+        .send_transaction_request(v1::TransactionRequest {
+            ask: operation,
+            ..v1::TransactionRequest::default()
+        })
         .await?;
     response.moving.iter().map(|lane| Ok(Lane::try_from(lane)?)).collect()
 }

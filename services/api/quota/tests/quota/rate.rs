@@ -26,8 +26,14 @@ fn oversized_batch_passes_and_creates_debt() {
     let (rate, clock) = single_node(1000);
     assert_eq!(clock.throttle(rate.mark(), from_millis(0)), None);
     rate.consume(&clock, from_millis(0), 5000);
-    assert_eq!(clock.throttle(rate.mark(), from_millis(0)), Some(RateExceeded { excess_units: 4000, wait: from_millis(4000) }));
-    assert_eq!(clock.throttle(rate.mark(), from_millis(3000)), Some(RateExceeded { excess_units: 1000, wait: from_millis(1000) }));
+    assert_eq!(
+        clock.throttle(rate.mark(), from_millis(0)),
+        Some(RateExceeded { excess_units: 4000, wait: from_millis(4000) })
+    );
+    assert_eq!(
+        clock.throttle(rate.mark(), from_millis(3000)),
+        Some(RateExceeded { excess_units: 1000, wait: from_millis(1000) })
+    );
     assert_eq!(clock.throttle(rate.mark(), from_millis(4001)), None);
 }
 
@@ -37,7 +43,10 @@ fn later_usage_does_not_delay_waiter() {
     rate.consume(&clock, from_millis(0), 2000);
     let mark = rate.mark();
     rate.consume(&clock, from_millis(500), 9000);
-    assert!(clock.throttle(mark, from_millis(1001)).is_none() && clock.throttle(rate.mark(), from_millis(1001)).is_some());
+    assert!(
+        clock.throttle(mark, from_millis(1001)).is_none()
+            && clock.throttle(rate.mark(), from_millis(1001)).is_some()
+    );
 }
 
 #[test]
@@ -58,7 +67,10 @@ fn changing_share_preserves_debt() {
     rate.consume(&clock, from_millis(0), 3000);
     let halved_clock = clock.with_share(RateShare::compute(1000, 2000.0, &[2000.0], 2), from_millis(1000));
     assert_eq!(
-        (halved_clock.debt(rate.mark(), from_millis(1000)), halved_clock.debt(rate.mark(), from_millis(3000))),
+        (
+            halved_clock.debt(rate.mark(), from_millis(1000)),
+            halved_clock.debt(rate.mark(), from_millis(3000))
+        ),
         (2000.0, 1000.0)
     );
 }

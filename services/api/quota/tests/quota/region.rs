@@ -23,7 +23,12 @@ struct Scenario {
 fn scenarios() -> impl Strategy<Value = Scenario> {
     let first_report_ms = prop::collection::vec((0..40u64).prop_map(|phase| phase * STEP_MS), 2..6);
     (first_report_ms, 0..60u64, 7..50u64, prop_oneof![100..2000u64, 2000..100_000u64]).prop_map(
-        |(first_report_ms, delay_ms, loss_period, batch_size)| Scenario { first_report_ms, delay_ms, loss_period, batch_size },
+        |(first_report_ms, delay_ms, loss_period, batch_size)| Scenario {
+            first_report_ms,
+            delay_ms,
+            loss_period,
+            batch_size,
+        },
     )
 }
 
@@ -60,10 +65,17 @@ fn simulate(
 ) -> Outcome {
     let node_count = scenario.first_report_ms.len();
     let clock = RefillClock::new(RateShare::compute(LIMIT_PER_SECOND, 0.0, &[], node_count), Duration::ZERO);
-    let node =
-        |_| Node { rate: RateCounter::default(), clock, peer_reports: vec![None; node_count], offered_units: 0.0 };
+    let node = |_| Node {
+        rate: RateCounter::default(),
+        clock,
+        peer_reports: vec![None; node_count],
+        offered_units: 0.0,
+    };
     let mut nodes: Vec<Node> = (0..node_count).map(node).collect();
-    let mut outcome = Outcome { admitted_units: vec![vec![0; SIMULATED_SECONDS as usize]; node_count], throttled_batches: 0 };
+    let mut outcome = Outcome {
+        admitted_units: vec![vec![0; SIMULATED_SECONDS as usize]; node_count],
+        throttled_batches: 0,
+    };
     let (mut in_flight, mut reports_sent) = (Vec::<(u64, usize, usize, f64)>::new(), 0);
     for millis in (0..SIMULATED_SECONDS * 1000).step_by(STEP_MS as usize) {
         let (now, second) = (Duration::from_millis(millis), millis / 1000);
@@ -79,7 +91,9 @@ fn simulate(
                     .flatten()
                     .filter(|(_, received_at)| now - *received_at < REPORT_TTL);
                 let peer_debts: Vec<f64> = fresh_reports.map(|(debt, _)| *debt).collect();
-                node.clock = node.clock.with_share(RateShare::compute(LIMIT_PER_SECOND, debt, &peer_debts, node_count), now);
+                node.clock = node
+                    .clock
+                    .with_share(RateShare::compute(LIMIT_PER_SECOND, debt, &peer_debts, node_count), now);
                 for to in (0..node_count).filter(|to| *to != index) {
                     reports_sent += 1;
                     if reports_sent % scenario.loss_period != 0 {

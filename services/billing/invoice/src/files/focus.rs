@@ -1,12 +1,12 @@
 //! Writes an invoice as a FOCUS 1.3 Cost and Usage dataset (<https://focus.finops.org>), with all mandatory columns and
 //! the conditional ones that apply. An empty cell is null.
 
-use meridian_rating::{Day, Decimal, ChargeItem, Meter, Month};
+use meridian_rating::{ChargeItem, Day, Decimal, Meter, Month};
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, v1};
 
 use super::sheet::Cell::{Number, Text};
-use super::sheet::{ShareEntry, CsvSheet};
+use super::sheet::{CsvSheet, ShareEntry};
 use crate::line::parse_field;
 
 const SERVICE_NAME: &str = "Meridian";
@@ -58,10 +58,12 @@ fn consumed_unit(meter: Meter) -> &'static str {
 
 pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
     let month: Month = parse_field(&invoice.month)?;
-    let (period_start, period_end) = (format_midnight(month.first_day()), format_midnight(month.next().first_day()));
+    let (period_start, period_end) =
+        (format_midnight(month.first_day()), format_midnight(month.next().first_day()));
     let issuer = if invoice.issuer.is_empty() { SERVICE_NAME } else { &invoice.issuer };
     let account_id = invoice.organisation_id.to_string();
-    let account_name = if invoice.display_name.is_empty() { &invoice.organisation } else { &invoice.display_name };
+    let account_name =
+        if invoice.display_name.is_empty() { &invoice.organisation } else { &invoice.display_name };
 
     CsvSheet::build(
         invoice,
@@ -81,7 +83,9 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
                 format!("{}/{}/{region}/{}", invoice.rate_card, wire_line.meter, subject.first_day)
             });
             let (region, price_per_unit) = match (&subject.item, is_correction) {
-                (ChargeItem::Usage(_, region), true) => (region.as_deref().unwrap_or(GLOBAL_REGION), String::new()),
+                (ChargeItem::Usage(_, region), true) => {
+                    (region.as_deref().unwrap_or(GLOBAL_REGION), String::new())
+                }
                 (ChargeItem::Usage(_, region), false) => (
                     region.as_deref().unwrap_or(GLOBAL_REGION),
                     average_unit_price(&amount, &quantity).unwrap_or_else(|| "0".to_owned()),

@@ -48,7 +48,8 @@ impl fmt::Display for Escaped<'_> {
 
 pub(super) fn write(statement: &Statement) -> String {
     let title = Escaped(&statement.title);
-    let mut page = format!("{HTML_HEAD}<title>{title}</title>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n<dl>\n");
+    let mut page =
+        format!("{HTML_HEAD}<title>{title}</title>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n<dl>\n");
     for (name, value) in &statement.header_fields {
         page += &format!("<dt>{name}</dt><dd>{}</dd>\n", Escaped(value));
     }

@@ -144,9 +144,19 @@ impl PageWriter {
                 // Amounts are never wrapped, so shrink one that is too wide.
                 let text = self.escape_unprintable(amount);
                 let width = |style: TextStyle| style.width(text.chars());
-                let style =
-                    TextStyle { font_size_pt: style.font_size_pt * ((CONTENT_RIGHT_X - AMOUNT_COLUMN_X) / width(style)).min(1.0), ..style };
-                draw_text(&mut self.page, &mut self.font, &text, CONTENT_RIGHT_X - width(style), self.baseline_y, style);
+                let style = TextStyle {
+                    font_size_pt: style.font_size_pt
+                        * ((CONTENT_RIGHT_X - AMOUNT_COLUMN_X) / width(style)).min(1.0),
+                    ..style
+                };
+                draw_text(
+                    &mut self.page,
+                    &mut self.font,
+                    &text,
+                    CONTENT_RIGHT_X - width(style),
+                    self.baseline_y,
+                    style,
+                );
             }
         }
     }
@@ -162,7 +172,10 @@ impl PageWriter {
     }
 
     fn print_heading(&mut self, table: &Table, statement: &Statement) {
-        self.print(&[(&table.heading, CONTENT_LEFT_X, AMOUNT_COLUMN_X, BOLD_STYLE)], statement.currency.code());
+        self.print(
+            &[(&table.heading, CONTENT_LEFT_X, AMOUNT_COLUMN_X, BOLD_STYLE)],
+            statement.currency.code(),
+        );
         self.draw_rule(0.0);
     }
 
@@ -172,11 +185,17 @@ impl PageWriter {
         self.print_heading(table, statement);
         for Row { line_number, description, pricing_steps, quantity, amount } in &table.rows {
             // Reserve space for the total too, so that it is never alone on a page.
-            if self.ensure_space(3.0 * PLAIN_STYLE.line_height() + pricing_steps.len().min(8) as f32 * SMALL_STYLE.line_height()) {
+            if self.ensure_space(
+                3.0 * PLAIN_STYLE.line_height()
+                    + pricing_steps.len().min(8) as f32 * SMALL_STYLE.line_height(),
+            ) {
                 self.print_heading(table, statement);
             }
-            let (left, right) =
-                if line_number.is_empty() { (CONTENT_LEFT_X, AMOUNT_COLUMN_X - 8.0) } else { (TEXT_COLUMN_X, QUANTITY_COLUMN_X - 8.0) };
+            let (left, right) = if line_number.is_empty() {
+                (CONTENT_LEFT_X, AMOUNT_COLUMN_X - 8.0)
+            } else {
+                (TEXT_COLUMN_X, QUANTITY_COLUMN_X - 8.0)
+            };
             self.print(
                 &[
                     (description, left, right, PLAIN_STYLE),
@@ -194,7 +213,14 @@ impl PageWriter {
     }
 }
 
-fn draw_text(page: &mut Content, embedded_font: &mut EmbeddedFont, text: &str, x: f32, y: f32, style: TextStyle) {
+fn draw_text(
+    page: &mut Content,
+    embedded_font: &mut EmbeddedFont,
+    text: &str,
+    x: f32,
+    y: f32,
+    style: TextStyle,
+) {
     let (font, bytes) = match text.chars().map(win_ansi_byte).collect::<Option<Vec<u8>>>() {
         Some(bytes) => (Name(STANDARD_FONT_NAMES[usize::from(style.bold)]), bytes),
         None => (pdf_font::FONT_NAME, embedded_font.encode(text)),
@@ -218,7 +244,13 @@ fn lay_out(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
     writer.print(&[(&statement.title, CONTENT_LEFT_X, CONTENT_RIGHT_X, TITLE_STYLE)], "");
     writer.baseline_y -= 12.0;
     for (name, value) in &statement.header_fields {
-        writer.print(&[(value, CONTENT_LEFT_X + 64.0, CONTENT_RIGHT_X, PLAIN_STYLE), (name, CONTENT_LEFT_X, CONTENT_LEFT_X + 64.0, FAINT_STYLE)], "");
+        writer.print(
+            &[
+                (value, CONTENT_LEFT_X + 64.0, CONTENT_RIGHT_X, PLAIN_STYLE),
+                (name, CONTENT_LEFT_X, CONTENT_LEFT_X + 64.0, FAINT_STYLE),
+            ],
+            "",
+        );
     }
     for table in &statement.tables {
         writer.print_table(table, statement);
@@ -226,7 +258,9 @@ fn lay_out(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
     writer.baseline_y -= 18.0;
     let escape_note = "[U+…] is the Unicode code point of a character that this font cannot display. The HTML version of \
      the invoice shows the character.";
-    for note in statement.footnotes.iter().map(String::as_str).chain(writer.has_escapes.then_some(escape_note)) {
+    for note in
+        statement.footnotes.iter().map(String::as_str).chain(writer.has_escapes.then_some(escape_note))
+    {
         writer.print(&[(note, CONTENT_LEFT_X, CONTENT_RIGHT_X, SMALL_STYLE)], "");
     }
 
@@ -235,7 +269,14 @@ fn lay_out(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
     pages.push(writer.page);
     let page_count = pages.len();
     for (number, page) in (1..).zip(&mut pages) {
-        draw_text(page, &mut writer.font, &format!("{title}, page {number} of {page_count}"), CONTENT_LEFT_X, 36.0, SMALL_STYLE);
+        draw_text(
+            page,
+            &mut writer.font,
+            &format!("{title}, page {number} of {page_count}"),
+            CONTENT_LEFT_X,
+            36.0,
+            SMALL_STYLE,
+        );
     }
     (pages, writer.font)
 }
@@ -255,8 +296,14 @@ pub(super) fn write(statement: &Statement) -> Vec<u8> {
         let (id, stream) = (next_ref.bump(), next_ref.bump());
         pdf.stream(stream, &content.finish());
         let mut page = pdf.page(id);
-        page.parent(page_tree).media_box(Rect::new(0.0, 0.0, PAGE_SIZE_PT.0, PAGE_SIZE_PT.1)).contents(stream);
-        page.resources().fonts().pair(Name(STANDARD_FONT_NAMES[0]), plain_font).pair(Name(STANDARD_FONT_NAMES[1]), bold).pairs(embedded_font);
+        page.parent(page_tree)
+            .media_box(Rect::new(0.0, 0.0, PAGE_SIZE_PT.0, PAGE_SIZE_PT.1))
+            .contents(stream);
+        page.resources()
+            .fonts()
+            .pair(Name(STANDARD_FONT_NAMES[0]), plain_font)
+            .pair(Name(STANDARD_FONT_NAMES[1]), bold)
+            .pairs(embedded_font);
         pages.push(id);
     }
     pdf.pages(page_tree).count(pages.len() as i32).kids(pages);

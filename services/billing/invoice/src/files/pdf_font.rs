@@ -28,7 +28,9 @@ fn read_byte_offset(byte_offset: usize) -> usize {
 /// Returns the byte offset of a TrueType table in the font file.
 fn table_byte_offset(tag: &[u8; 4]) -> usize {
     let mut table_records = (0..usize::from(read_u16(4))).map(|index| 12 + 16 * index);
-    read_byte_offset(table_records.find(|record| FILE[*record..].starts_with(tag)).expect("the font has this table") + 8)
+    read_byte_offset(
+        table_records.find(|record| FILE[*record..].starts_with(tag)).expect("the font has this table") + 8,
+    )
 }
 
 /// The glyph of a character, from the first `cmap` subtable, which has format 4.
@@ -50,7 +52,8 @@ pub(super) fn glyph_id(character: char) -> Option<u16> {
 /// The advance of a glyph, in thousandths of the font size.
 pub(super) fn glyph_width(glyph: u16) -> f32 {
     let last_metric = read_u16(table_byte_offset(b"hhea") + 34) - 1;
-    f32::from(read_u16(table_byte_offset(b"hmtx") + 4 * usize::from(glyph.min(last_metric)))) * 1000.0 / UNITS_PER_EM
+    f32::from(read_u16(table_byte_offset(b"hmtx") + 4 * usize::from(glyph.min(last_metric)))) * 1000.0
+        / UNITS_PER_EM
 }
 
 /// The glyphs that one document uses.
@@ -118,7 +121,8 @@ mod tests {
 
     #[test]
     fn glyphs_and_widths_are_read_from_the_font() {
-        let widths = ['0', 'Ł', 'ź', 'Ω', 'Ж', 'ệ'].map(|character| glyph_width(glyph_id(character).unwrap()).round());
+        let widths =
+            ['0', 'Ł', 'ź', 'Ω', 'Ж', 'ệ'].map(|character| glyph_width(glyph_id(character).unwrap()).round());
         assert_eq!(widths, [556.0, 556.0, 500.0, 748.0, 923.0, 556.0]);
         assert_eq!(['\u{1}', '東', '\u{ffff}', '😀'].map(glyph_id), [None; 4]);
     }

@@ -32,7 +32,8 @@ fn late_usage_covered_by_minimum_costs_nothing() {
         TestCluster::new(&CENT_CARD.replacen("[[period]]", "[[period]]\nuntil = 2026-01-31\nminimum = 5", 1));
     assert!(cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01").early);
     assert_eq!(unbilled_months(&cluster.advance_to("01-20").requests(SHOP, 300).ledger, 1, month("01")), []);
-    let expected_adjustments = ["Adjustment for 2026-01: Requests 3.00", "Adjustment for 2026-01: Monthly minimum -3.00"];
+    let expected_adjustments =
+        ["Adjustment for 2026-01: Requests 3.00", "Adjustment for 2026-01: Monthly minimum -3.00"];
     assert_eq!(lines(&cluster.draft(1, "02")), expected_adjustments);
     assert_eq!(unbilled_months(&cluster.requests(SHOP, 101).ledger, 1, month("01")), [month("02")]);
     assert_eq!(cluster.draft(1, "02").total, "0.01");

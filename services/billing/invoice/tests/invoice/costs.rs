@@ -8,7 +8,11 @@ use crate::harness::{
     CENT_CARD, EU, LAB, SEARCH, SHOP, TestCluster, busy_cluster, cents, day_start, month, organisation,
 };
 
-fn query_cost(cluster: &TestCluster, month_name: &str, group_by: &str) -> Result<v1::GetCostResponse, ApiError> {
+fn query_cost(
+    cluster: &TestCluster,
+    month_name: &str,
+    group_by: &str,
+) -> Result<v1::GetCostResponse, ApiError> {
     cost_report(
         &cluster.ledger,
         &v1::GetCostRequest { by: group_by.to_owned(), ..Default::default() },
@@ -85,9 +89,11 @@ fn breakdowns_sum_to_invoices_minus_credit_notes() {
     cluster.credit(&february.number, 0, "1.01", "outage").unwrap();
     cluster.advance_to("03-09").requests(SHOP, 77);
     let january_cents = cents(&query_cost(&cluster, "01", "").unwrap().totals["EUR"]);
-    for (month_name, total) in
-        [("01", january_cents), ("02", cents(&february.total) - 101), ("03", cents(&cluster.draft(1, "03").total))]
-    {
+    for (month_name, total) in [
+        ("01", january_cents),
+        ("02", cents(&february.total) - 101),
+        ("03", cents(&cluster.draft(1, "03").total)),
+    ] {
         for group_by in "organisation tenant stream region principal meter day project team".split(' ') {
             let response = query_cost(&cluster, month_name, group_by).unwrap();
             let sum: i64 = response.rows.iter().map(|row| cents(&row.amount)).sum();

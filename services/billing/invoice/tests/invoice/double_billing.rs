@@ -91,7 +91,8 @@ fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<
             0..3 => {
                 let period = days[if kind == 0 { selector % (day + 1) } else { day }];
                 cluster.report(US, day_start(period), u64::from(tenant) * 10, value);
-                *request_counts.entry((format!("2026-{}", &period[..2]), tenant)).or_default() += value as i64;
+                *request_counts.entry((format!("2026-{}", &period[..2]), tenant)).or_default() +=
+                    value as i64;
             }
             3 => {
                 day = (day + 1).min(days.len() - 1);

@@ -12,11 +12,14 @@ const INJECTION_TEXT: &str = "=cmd|' /C calc'!A0 <script>\"&\", (Zoë) \\ € �
 
 fn hostile_invoice() -> v1::Invoice {
     let mut invoice = busy_cluster().1;
-    (invoice.display_name, invoice.issuer, invoice.reason) = (INJECTION_TEXT.into(), INJECTION_TEXT.into(), INJECTION_TEXT.into());
+    (invoice.display_name, invoice.issuer, invoice.reason) =
+        (INJECTION_TEXT.into(), INJECTION_TEXT.into(), INJECTION_TEXT.into());
     invoice.lines[0].description = INJECTION_TEXT.into();
     invoice.lines[0].steps.push(INJECTION_TEXT.into());
     invoice.tenants[0].name = "-shop".into();
-    invoice.tenants[0].labels.extend([(INJECTION_TEXT.into(), INJECTION_TEXT.into()), ("team".into(), "\t@red".into())]);
+    invoice.tenants[0]
+        .labels
+        .extend([(INJECTION_TEXT.into(), INJECTION_TEXT.into()), ("team".into(), "\t@red".into())]);
     invoice
 }
 
@@ -114,13 +117,20 @@ fn focus_export_follows_specification() {
     };
     assert_eq!(summary(&rows[0]), "2026-03-01T00:00:00Z|2026-03-01T00:00:00Z||0.777|KB|global");
     let adjustment_row = rows.iter().find(|row| row["x_InvoiceLine"] == "5").unwrap();
-    assert_eq!(summary(adjustment_row), "2026-03-01T00:00:00Z|2026-01-16T00:00:00Z|Correction|17|Requests|eu");
+    assert_eq!(
+        summary(adjustment_row),
+        "2026-03-01T00:00:00Z|2026-01-16T00:00:00Z|Correction|17|Requests|eu"
+    );
 }
 
 #[test]
 fn pdf_paginates_and_notes_missing_glyphs() {
     let one_page_pdf = render_text(&busy_cluster().0.draft(1, "03"), Format::Pdf);
-    assert!(one_page_pdf.starts_with("%PDF-") && one_page_pdf.contains("page 1 of 1") && !one_page_pdf.contains("U+"));
+    assert!(
+        one_page_pdf.starts_with("%PDF-")
+            && one_page_pdf.contains("page 1 of 1")
+            && !one_page_pdf.contains("U+")
+    );
 
     let mut invoice = busy_cluster().1;
     invoice.display_name = "Tokyo 東京".to_owned();

@@ -153,7 +153,9 @@ impl TestCluster {
 
     fn append_frame(&mut self, region: usize, frame: Frame) {
         let value = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
-        self.ledger.apply(origin(region), Offset(self.frames_by_region[region].len() as u64), &value).unwrap();
+        self.ledger
+            .apply(origin(region), Offset(self.frames_by_region[region].len() as u64), &value)
+            .unwrap();
         self.frames_by_region[region].push(value);
     }
 
@@ -292,7 +294,8 @@ impl TestCluster {
         let mut ledger = Ledger::default();
         for lane in invoice.cut.as_ref().unwrap().lanes.iter().rev() {
             let origin = meridian_wire::parse_origin(lane.origin.as_ref()).unwrap();
-            for (offset, value) in (0..lane.end).zip(&self.frames_by_region[usize::from(origin.region.0) - 1]) {
+            for (offset, value) in (0..lane.end).zip(&self.frames_by_region[usize::from(origin.region.0) - 1])
+            {
                 ledger.apply_with_watcher(origin, Offset(offset), value, watcher).unwrap();
             }
         }

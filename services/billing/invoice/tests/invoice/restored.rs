@@ -25,7 +25,8 @@ amount = 15
 fn restore(original_cluster: &TestCluster, id: u64, day: &str) -> TestCluster {
     let facts = original_cluster.ledger.facts();
     let invoices = facts.invoices_of(id).iter().map(AsRef::as_ref);
-    let opening_balance = opening_balance(facts.organisation(id).unwrap().newest_version(), invoices).unwrap();
+    let opening_balance =
+        opening_balance(facts.organisation(id).unwrap().newest_version(), invoices).unwrap();
     let mut restored_cluster = new_cluster();
     restored_cluster.advance_to(day).put_organisation(v1::Organisation {
         opening_balance,
@@ -41,10 +42,17 @@ fn commitment_and_credit_carry_over_restore() {
     let mut restored_cluster = restore(&original_cluster, 1, "02-02");
     let february = restored_cluster.requests(SHOP, 700).advance_to("03-01").seal(2, "02");
     assert_eq!(lines(&february), ["Requests 7.00", "Credit: welcome -3.00"]);
-    assert_eq!(replay(&restored_cluster.ledger_at_cut(&february, &mut |_| {}), &february).differences, [""; 0]);
+    assert_eq!(
+        replay(&restored_cluster.ledger_at_cut(&february, &mut |_| {}), &february).differences,
+        [""; 0]
+    );
     let expected_march_lines = ["Monthly minimum 5.00", "Commitment: quarter 16.00"];
     assert_eq!(lines(&restored_cluster.draft(2, "03")), expected_march_lines);
-    assert_eq!(lines(&restore(&restored_cluster, 2, "03-02").draft(2, "03")), expected_march_lines, "after a second restore");
+    assert_eq!(
+        lines(&restore(&restored_cluster, 2, "03-02").draft(2, "03")),
+        expected_march_lines,
+        "after a second restore"
+    );
 }
 
 #[test]
@@ -52,16 +60,21 @@ fn restore_does_not_rebill_month_sealed_early() {
     for (is_final, requests) in [(false, 0), (false, 200), (false, 2000), (true, 2000), (true, 5000)] {
         let mut original_cluster = new_cluster();
         original_cluster.advance_to("01-05").requests(SHOP, 100);
-        let draft =
-            if is_final { final_draft(&original_cluster.ledger, 1, month("01")).unwrap() } else { original_cluster.draft(1, "01") };
+        let draft = if is_final {
+            final_draft(&original_cluster.ledger, 1, month("01")).unwrap()
+        } else {
+            original_cluster.draft(1, "01")
+        };
         original_cluster.store_invoice(seal(draft, original_cluster.now, true));
         let mut restored_cluster = restore(&original_cluster, 1, "01-06");
         let remaining_total = |cluster: &mut TestCluster, id: u64, months: &[&str]| -> i64 {
             cluster.advance_to("01-07").requests(SHOP, requests).advance_to("04-01");
             months.iter().map(|month| cents(&cluster.seal(id, month).total)).sum()
         };
-        let (restored_total, uninterrupted_total) =
-            (remaining_total(&mut restored_cluster, 2, &["01", "02", "03"]), remaining_total(&mut original_cluster, 1, &["02", "03"]));
+        let (restored_total, uninterrupted_total) = (
+            remaining_total(&mut restored_cluster, 2, &["01", "02", "03"]),
+            remaining_total(&mut original_cluster, 1, &["02", "03"]),
+        );
         assert_eq!(restored_total, uninterrupted_total, "final: {is_final}, requests: {requests}");
     }
 }

@@ -25,13 +25,17 @@ fn ignores_stale_readings() {
     let [first_reading, second_reading] =
         [(1, 100), (2, 250)].map(|(end, bytes)| readings(US, MARCH + end, &[lane(1, end, bytes, bytes)]));
     let trimmed_reading = readings(US, MARCH + 2, &[lane(1, 2, 250, 150)]);
-    ledger.write(US, [second_reading.clone(), first_reading.clone(), trimmed_reading, second_reading.clone()]);
+    ledger
+        .write(US, [second_reading.clone(), first_reading.clone(), trimmed_reading, second_reading.clone()]);
     ledger.write(EU, [first_reading.clone(), first_reading]);
     assert_eq!([Ingress, Transfer].map(|meter| ledger.month_total(US, meter, MARCH)), [250, 0]);
     assert_eq!([Ingress, Transfer].map(|meter| ledger.month_total(EU, meter, MARCH)), [0, 100]);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 150);
     assert_eq!(
-        (ledger.inner.transferred_bytes(SHOP, month(MARCH)), ledger.inner.transferred_bytes(SHOP, month(APRIL))),
+        (
+            ledger.inner.transferred_bytes(SHOP, month(MARCH)),
+            ledger.inner.transferred_bytes(SHOP, month(APRIL))
+        ),
         (100, 0)
     );
 }
@@ -39,13 +43,24 @@ fn ignores_stale_readings() {
 #[test]
 fn bytes_before_metering_count_as_storage_only() {
     let mut ledger = TestLedger::with_defaults();
-    let preexisting_lane = |stream, bytes| v1::LaneReading { predates: true, ..lane(stream, bytes, bytes, bytes) };
+    let preexisting_lane =
+        |stream, bytes| v1::LaneReading { predates: true, ..lane(stream, bytes, bytes, bytes) };
     // The first shard leader dies in the middle of its scan, so `through_ms` is 0.
     ledger.write(
         US,
-        [Frame::Readings(v1::ShardReadings { through_ms: 0, ..shard_readings(US, MARCH, &[preexisting_lane(1, 5_000)]) })],
+        [Frame::Readings(v1::ShardReadings {
+            through_ms: 0,
+            ..shard_readings(US, MARCH, &[preexisting_lane(1, 5_000)])
+        })],
     );
-    ledger.write(US, [readings(US, MARCH + 1, &[preexisting_lane(1, 5_001), preexisting_lane(2, 7_000), lane(3, 20, 20, 20)])]);
+    ledger.write(
+        US,
+        [readings(
+            US,
+            MARCH + 1,
+            &[preexisting_lane(1, 5_001), preexisting_lane(2, 7_000), lane(3, 20, 20, 20)],
+        )],
+    );
     // Stream 4 predates metering but was empty during the first scan, so its bytes count as ingress.
     ledger.write(US, [readings(US, MARCH + 2, &[preexisting_lane(4, 300)])]);
     assert_eq!(ledger.month_total(US, Ingress, MARCH), 321);
@@ -57,8 +72,11 @@ fn unfetched_bytes_are_not_transfer() {
     let mut ledger = TestLedger::with_defaults();
     let lane_with_unfetched =
         |bytes| v1::LaneReading { unfetched_from: 100, unfetched_to: 900, ..lane(1, bytes, bytes, 0) };
-    ledger
-        .write(EU, [lane(1, 60, 60, 0), lane_with_unfetched(950), lane_with_unfetched(990)].map(|lane| readings(US, MARCH, &[lane])));
+    ledger.write(
+        EU,
+        [lane(1, 60, 60, 0), lane_with_unfetched(950), lane_with_unfetched(990)]
+            .map(|lane| readings(US, MARCH, &[lane])),
+    );
     ledger.write(US, [readings(US, MARCH, &[lane(1, 990, 985, 0)])]);
     assert_eq!(ledger.month_total(EU, Transfer, MARCH), 190);
     assert_eq!(ledger.differences(), []);
@@ -73,7 +91,11 @@ fn storage_usage_splits_at_midnight_and_ends_on_stream_deletion() {
         created_at,
         [lifecycle_frame(1, created_at, false), readings(US, created_at, &[lane(1, 1, 3, 3)])],
     );
-    ledger.seal_and_write(US, deleted_at, [lifecycle_frame(1, deleted_at, true), lifecycle_frame(1, created_at, false)]);
+    ledger.seal_and_write(
+        US,
+        deleted_at,
+        [lifecycle_frame(1, deleted_at, true), lifecycle_frame(1, created_at, false)],
+    );
     ledger.seal_and_write(US, deleted_at + HOUR, [readings(US, deleted_at + HOUR, &[lane(1, 2, 8, 8)])]);
     ledger.seal_and_write(US, APRIL + 9 * DAY, []);
     assert_eq!(
@@ -98,9 +120,12 @@ fn open_window_is_visible_and_emitted_when_sealed() {
     ledger.events.clear();
     ledger.seal_and_write(US, MARCH + 3 * HOUR, []);
     let sealed_windows = ledger.events.iter().filter_map(|event| match event {
-        LedgerEvent::Sealed(usage) => {
-            Some((usage.meter, (usage.start_time.0 - MARCH) / HOUR, (usage.end_time.0 - MARCH) / HOUR, usage.quantity))
-        }
+        LedgerEvent::Sealed(usage) => Some((
+            usage.meter,
+            (usage.start_time.0 - MARCH) / HOUR,
+            (usage.end_time.0 - MARCH) / HOUR,
+            usage.quantity,
+        )),
         _ => None,
     });
     let expected = [(Ingress, 0, 1, 10), (Egress, 0, 1, 4), (Storage, 0, 1, 36_000), (Storage, 1, 3, 72_000)];
@@ -213,9 +238,14 @@ fn clock_rollback_keeps_windows_sealed_and_loses_no_usage() {
 fn new_incarnation_continues_from_previous_lane() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [counts(1, MARCH, &[row(1, 0, 1)]), readings(US, MARCH, &[lane(1, 9, 90, 90)])]);
-    let shorter_scan = v1::ShardReadings { seq: 3, ..shard_readings(US, MARCH + HOUR, &[lane(1, 3, 30, 30)]) };
+    let shorter_scan =
+        v1::ShardReadings { seq: 3, ..shard_readings(US, MARCH + HOUR, &[lane(1, 3, 30, 30)]) };
     let resent_reports = [1, 2].map(|number| counts(number, MARCH, &[row(1, 0, number)]));
-    ledger.seal_and_write(RESTORED_US, MARCH + HOUR, resent_reports.into_iter().chain([Frame::Readings(shorter_scan)]));
+    ledger.seal_and_write(
+        RESTORED_US,
+        MARCH + HOUR,
+        resent_reports.into_iter().chain([Frame::Readings(shorter_scan)]),
+    );
     assert_eq!([Ingress, Egress].map(|meter| ledger.month_total(US, meter, MARCH)), [90, 3]);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 30);
     assert_eq!(ledger.adjustments(), [(Egress, MARCH, 2, "after a restore")]);

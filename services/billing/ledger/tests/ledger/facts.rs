@@ -42,7 +42,8 @@ fn tenant_day_is_billed_to_its_last_owner() {
     ledger.add_facts(MARCH + 7 * DAY, [organisation(3, "beta", &[7])]);
     ledger.add_facts(MARCH + 8 * DAY, [organisation(3, "beta", &[]), tenant(7, "shop", true)]);
     let facts = ledger.inner.facts();
-    let owners = (0..9).map(|day| facts.billing_owner(SHOP, Day::of(Timestamp(MARCH + day * DAY))).unwrap_or(0));
+    let owners =
+        (0..9).map(|day| facts.billing_owner(SHOP, Day::of(Timestamp(MARCH + day * DAY))).unwrap_or(0));
     assert_eq!(owners.collect::<Vec<_>>(), [0, 1, 1, 2, 2, 2, 0, 3, 0]);
     let deleted_organisation = facts.organisation(2).unwrap();
     assert_eq!(
@@ -69,7 +70,8 @@ fn invoiced_day_keeps_its_owner() {
     ledger.add_facts(MARCH + 4 * DAY + HOUR, [sealed_fact(3, v1::invoice::Kind::CreditNote)]);
     ledger.add_facts(MARCH + 4 * DAY + HOUR, [organisation(4, "gamma", &[7])]);
     let facts = ledger.inner.facts();
-    let owners = (0..6).map(|day| facts.billing_owner(SHOP, Day::of(Timestamp(MARCH + day * DAY))).unwrap_or(0));
+    let owners =
+        (0..6).map(|day| facts.billing_owner(SHOP, Day::of(Timestamp(MARCH + day * DAY))).unwrap_or(0));
     assert_eq!(owners.collect::<Vec<_>>(), [1, 1, 2, 3, 4, 4]);
 }
 
@@ -85,7 +87,10 @@ fn retains_all_card_versions_even_if_unparsable() {
     ledger.add_facts(MARCH, [1, 2].map(|version| Fact::RateCard(card(version))));
     let facts = ledger.inner.facts();
     assert_eq!(
-        (&facts.latest_card("list").unwrap().catalog_row, &facts.card_version("list", 1).unwrap().catalog_row),
+        (
+            &facts.latest_card("list").unwrap().catalog_row,
+            &facts.card_version("list", 1).unwrap().catalog_row
+        ),
         (&card(2), &card(1))
     );
     assert!(facts.latest_card("list").unwrap().card.is_err() && facts.card_version("list", 3).is_none());

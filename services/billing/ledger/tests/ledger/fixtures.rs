@@ -177,9 +177,12 @@ impl TestLedger {
 
     pub fn adjustments(&self) -> Vec<(Meter, u64, i128, &'static str)> {
         let adjustment_rows = self.events.iter().filter_map(|event| match event {
-            LedgerEvent::Adjusted(adjustment) => {
-                Some((adjustment.meter, adjustment.window_start.0, adjustment.quantity, adjustment.reason.as_str()))
-            }
+            LedgerEvent::Adjusted(adjustment) => Some((
+                adjustment.meter,
+                adjustment.window_start.0,
+                adjustment.quantity,
+                adjustment.reason.as_str(),
+            )),
             _ => None,
         });
         adjustment_rows.collect()
@@ -196,7 +199,8 @@ impl TestLedger {
     /// Checks that added usage sums to the daily totals, and those to the detailed totals. On sealed days, windows plus
     /// adjustments must match too. No event may be emitted twice.
     pub fn check_invariants(&self) {
-        let (mut added_usage, mut exported_usage, mut seen_ids) = (UsageByDay::new(), UsageByDay::new(), BTreeSet::new());
+        let (mut added_usage, mut exported_usage, mut seen_ids) =
+            (UsageByDay::new(), UsageByDay::new(), BTreeSet::new());
         let mut events = self.events.clone();
         self.inner.report_accruing(&mut |event| events.push(event));
         for event in events {
@@ -229,7 +233,9 @@ impl TestLedger {
             let (mut daily_totals, mut detail_totals) = (BTreeMap::new(), BTreeMap::<_, Counted>::new());
             for row in self.inner.daily_usage(tenant, month) {
                 daily_totals.insert((row.region, row.meter), row.daily_quantities.iter().sum::<Counted>());
-                for (day, counted) in month.days().zip(row.daily_quantities).filter(|(_, counted)| *counted > 0) {
+                for (day, counted) in
+                    month.days().zip(row.daily_quantities).filter(|(_, counted)| *counted > 0)
+                {
                     days.insert((row.region, tenant, row.meter, day), i128::try_from(counted).unwrap());
                 }
             }

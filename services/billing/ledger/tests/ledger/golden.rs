@@ -16,7 +16,8 @@ fn frame_encoding_is_stable() {
         unfetched_to: 8,
         ..lane(1, 3, 9, 5)
     };
-    let lifecycle_records = vec![v1::StreamLife { tenant: 7, stream: 1, at_ms: MARCH + SECOND, deleted: true }];
+    let lifecycle_records =
+        vec![v1::StreamLife { tenant: 7, stream: 1, at_ms: MARCH + SECOND, deleted: true }];
     let window_seal = v1::WindowSeal {
         through_ms: MARCH + HOUR,
         present_ms: MARCH + HOUR + SECOND,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_ledger::{UsageCounts, Reader, Reporter, UsageWriter, UsageWriterView};
+use meridian_ledger::{Reader, Reporter, UsageCounts, UsageWriter, UsageWriterView};
 use meridian_rating::Meter;
 use meridian_types::{Boot, NodeId, Seq, ShardId, ShardNo, StreamId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -43,7 +43,10 @@ fn reports_at_start_then_per_interval_or_idle_window() {
             emitted_reports.push((report.number, second, (report.window_ms - MARCH) / HOUR, egress));
         }
     }
-    assert_eq!(emitted_reports, [(1, 0, 0, 0), (2, 10, 0, 10), (3, 20, 0, 2), (4, 3_600, 0, 1), (5, 7_200, 2, 0)]);
+    assert_eq!(
+        emitted_reports,
+        [(1, 0, 0, 0), (2, 10, 0, 10), (3, 20, 0, 2), (4, 3_600, 0, 1), (5, 7_200, 2, 0)]
+    );
 }
 
 #[test]
@@ -52,7 +55,10 @@ fn blocked_reporter_keeps_all_counts_in_bounded_memory() {
     (0..200).for_each(|hour| reporter.add(Timestamp(MARCH + hour * HOUR + MINUTE), egress_counts(1)));
     let emitted_reports = unwrap_reports(reporter.final_reports(Timestamp(MARCH + 200 * HOUR)));
     assert_eq!(
-        (emitted_reports.len(), emitted_reports.iter().map(|report| report.rows[0].egress_bytes).sum::<u64>()),
+        (
+            emitted_reports.len(),
+            emitted_reports.iter().map(|report| report.rows[0].egress_bytes).sum::<u64>()
+        ),
         (48, 200)
     );
     assert!(
@@ -90,7 +96,8 @@ fn large_reports_are_split_and_sent_less_often() {
         ..lane(large_value + number, large_value, large_value, large_value)
     };
     let frames = unwrap_frames(reader.scan(now, Seq(1), (0..6_000).map(large_lane)));
-    let completes_scan = frames.iter().map(|frame| matches!(frame, Frame::Readings(scan) if scan.through_ms > 0));
+    let completes_scan =
+        frames.iter().map(|frame| matches!(frame, Frame::Readings(scan) if scan.through_ms > 0));
     assert_eq!(completes_scan.collect::<Vec<_>>(), [false, false, true]);
     assert!(!reader.is_due(Timestamp(MARCH + MINUTE)) && reader.is_due(Timestamp(MARCH + 5 * MINUTE)));
 }
@@ -104,7 +111,10 @@ fn reader_reports_changes_and_once_per_idle_window() {
     };
     let (first_lane, second_lane, grown_lane) = (lane(1, 1, 5, 5), lane(2, 1, 5, 5), lane(2, 2, 9, 9));
     assert_eq!(scan_at(MARCH, &[first_lane, second_lane]), [readings(US, MARCH, &[first_lane, second_lane])]);
-    assert_eq!(scan_at(MARCH + MINUTE, &[first_lane, grown_lane]), [readings(US, MARCH + MINUTE, &[grown_lane])]);
+    assert_eq!(
+        scan_at(MARCH + MINUTE, &[first_lane, grown_lane]),
+        [readings(US, MARCH + MINUTE, &[grown_lane])]
+    );
     assert_eq!(scan_at(MARCH + HOUR - 1, &[first_lane]), []);
     let window_end = v1::ShardReadings { window_ms: MARCH, ..shard_readings(US, MARCH + HOUR, &[]) };
     assert_eq!(scan_at(MARCH + HOUR, &[]), [Frame::Readings(window_end)]);
@@ -207,9 +217,11 @@ fn writer_waits_for_other_nodes_after_long_outage() {
 fn writes_facts_once_and_meters_streams_from_region_start() {
     let mut fixture = WriterFixture::new(TestLedger::default());
     let streams = (1..=12_000).map(|id| (MARCH, stream(id, SHOP.0, &format!("stream-{id}"), false)));
-    let later_facts = [(MARCH + MINUTE, region(US, "us")), (MARCH + 2 * MINUTE, tenant(SHOP.0, "shop", true))];
+    let later_facts =
+        [(MARCH + MINUTE, region(US, "us")), (MARCH + 2 * MINUTE, tenant(SHOP.0, "shop", true))];
     let all_facts = [(MARCH, Fact::Metering(METERING))].into_iter().chain(streams).chain(later_facts);
-    fixture.view.pending_facts = all_facts.zip(1..).map(|((at_ms, kind), number)| Arc::new(fact(number, at_ms, kind))).collect();
+    fixture.view.pending_facts =
+        all_facts.zip(1..).map(|((at_ms, kind), number)| Arc::new(fact(number, at_ms, kind))).collect();
     fixture.view.last_fact_number = 12_003;
     fixture.receive_reports(&[1, 2, 3], MARCH + 3 * MINUTE);
     fixture.run_until_idle(0, MARCH + 3 * MINUTE);

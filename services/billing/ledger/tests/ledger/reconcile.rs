@@ -22,7 +22,10 @@ fn run_busy_hours(
         (TestLedger::with_defaults(), Some(inject), 0, (1, 1));
     for hour in 1..=20 {
         let (at_ms, new_bytes) = (MARCH + hour * HOUR, if hour <= busy_hours { 100 } else { 0 });
-        let mut node_counts = v1::NodeCounts { boot: next_boot_and_number.0, ..report(next_boot_and_number.1, at_ms, &[row(1, new_bytes, 0)]) };
+        let mut node_counts = v1::NodeCounts {
+            boot: next_boot_and_number.0,
+            ..report(next_boot_and_number.1, at_ms, &[row(1, new_bytes, 0)])
+        };
         let mut scan = shard_readings(US, at_ms, &[lane(1, hour.min(busy_hours), bytes + new_bytes, 0)]);
         let extra_frame =
             inject.take_if(|_| hour == fault_hour).and_then(|inject| inject(&mut node_counts, &mut scan));
@@ -122,7 +125,10 @@ fn busy_stream_alarms_on_large_mismatch_but_not_explained_ones() {
         (node_counts.boot, node_counts.number, node_counts.rows[0].ingress_bytes) = (2, 1, 60);
         None
     });
-    assert!(killed_node_ledger.differences()[0].message.contains("contains 40 bytes") && killed_node_ledger.alarms().is_empty());
+    assert!(
+        killed_node_ledger.differences()[0].message.contains("contains 40 bytes")
+            && killed_node_ledger.alarms().is_empty()
+    );
 }
 
 #[test]
@@ -145,7 +151,8 @@ fn missing_report_raises_alarm_until_it_arrives() {
 
 #[test]
 fn unreadable_frame_raises_alarm_with_offset() {
-    let invalid_window_seal = Frame::Seal(v1::WindowSeal { window_length_ms: 7 * SECOND, ..Default::default() });
+    let invalid_window_seal =
+        Frame::Seal(v1::WindowSeal { window_length_ms: 7 * SECOND, ..Default::default() });
     let without_origin = Frame::Readings(v1::ShardReadings::default());
     for value in [
         vec![0xff; 9],

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_ledger::{UsageCounts, Ledger, Reader, Reporter, UsageWriter, UsageWriterView};
+use meridian_ledger::{Ledger, Reader, Reporter, UsageCounts, UsageWriter, UsageWriterView};
 use meridian_types::{
     Boot, Incarnation, NodeId, Offset, Origin, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId, Timestamp,
 };
@@ -142,7 +142,11 @@ impl SimCluster {
                 }
                 cluster.generate_traffic(sim_region);
                 cluster.mirror(sim_region);
-                cluster.regions[sim_region].publish_frames(cluster.current_second, &cluster.facts, &mut cluster.rng);
+                cluster.regions[sim_region].publish_frames(
+                    cluster.current_second,
+                    &cluster.facts,
+                    &mut cluster.rng,
+                );
             }
             cluster.current_second += 1;
         }
@@ -150,12 +154,17 @@ impl SimCluster {
     }
 
     fn add_fact(&mut self, kind: Fact) {
-        self.facts.push(Arc::new(fact(self.facts.len() as u64 + 1, START_MS + self.current_second * SECOND, kind)));
+        self.facts.push(Arc::new(fact(
+            self.facts.len() as u64 + 1,
+            START_MS + self.current_second * SECOND,
+            kind,
+        )));
     }
 
     fn inject_faults(&mut self, sim_region: usize, with_kills: bool) {
         let (node, downtime_secs) = (self.rng.below(3) as usize, self.rng.below(400));
-        let all_nodes_up = self.regions[sim_region].nodes.iter().all(|node| node.up_at_second <= self.current_second);
+        let all_nodes_up =
+            self.regions[sim_region].nodes.iter().all(|node| node.up_at_second <= self.current_second);
         if all_nodes_up && self.rng.one_in(500) {
             let is_kill = with_kills && self.rng.one_in(2);
             self.stop_node(sim_region, node, downtime_secs, is_kill);
@@ -177,8 +186,10 @@ impl SimCluster {
             node.unsent_frames.retain(|frame| !is_from_boot(frame));
             node.sent_frames.retain(|(_, frame)| !is_from_boot(frame));
         } else {
-            node.unsent_frames
-                .extend(node.reporter.final_reports(Timestamp(START_MS + self.current_second * SECOND + node.clock_skew_ms)));
+            node.unsent_frames.extend(
+                node.reporter
+                    .final_reports(Timestamp(START_MS + self.current_second * SECOND + node.clock_skew_ms)),
+            );
         }
         (node.boot, node.up_at_second) = (Boot(node.boot.0 + 1), self.current_second + downtime_secs);
         node.reporter = Reporter::new(node.id, node.boot, &METERING);
@@ -189,11 +200,17 @@ impl SimCluster {
         (0..3).for_each(|node| self.stop_node(0, node, 90, node == 0));
         let sim_region = &mut self.regions[0];
         for node in &mut sim_region.nodes {
-            node.unsent_frames
-                .extend(node.sent_frames.drain(..).filter(|(frame_second, _)| frame_second + 10 >= backup_time).map(|(_, frame)| frame));
+            node.unsent_frames.extend(
+                node.sent_frames
+                    .drain(..)
+                    .filter(|(frame_second, _)| frame_second + 10 >= backup_time)
+                    .map(|(_, frame)| frame),
+            );
         }
-        for (origin, frame_second, frame) in
-            std::mem::take(&mut sim_region.log).frames.into_iter().filter(|(_, frame_second, _)| *frame_second < backup_time)
+        for (origin, frame_second, frame) in std::mem::take(&mut sim_region.log)
+            .frames
+            .into_iter()
+            .filter(|(_, frame_second, _)| *frame_second < backup_time)
         {
             sim_region.log.store(origin, frame_second, frame);
         }
@@ -209,7 +226,8 @@ impl SimCluster {
                 let (bytes, egress_bytes, is_doubtful) =
                     (1 + self.rng.below(999), self.rng.below(999), self.rng.one_in(30));
                 if !is_doubtful || self.rng.one_in(2) {
-                    let empty_lane = v1::LaneReading { tenant: tenant_of(stream).0, stream, ..Default::default() };
+                    let empty_lane =
+                        v1::LaneReading { tenant: tenant_of(stream).0, stream, ..Default::default() };
                     let lane = sim_region.lanes.entry((sim_region.origin, stream)).or_insert(empty_lane);
                     (lane.end, lane.bytes) = (lane.end + 1, lane.bytes + bytes);
                     lane.kept_bytes = (lane.kept_bytes + bytes) / if self.rng.one_in(50) { 2 } else { 1 };
@@ -232,7 +250,8 @@ impl SimCluster {
 
     fn mirror(&mut self, target_index: usize) {
         let source_index = self.rng.below(3) as usize;
-        let is_cut_off = (900..2_000).contains(&self.current_second) && (source_index == 2 || target_index == 2);
+        let is_cut_off =
+            (900..2_000).contains(&self.current_second) && (source_index == 2 || target_index == 2);
         if source_index != target_index && !is_cut_off {
             let origin_lanes = self.regions[source_index]
                 .lanes
@@ -273,13 +292,16 @@ impl SimRegion {
 
     /// Runs the reporters, readers and usage writer for one second, as a real node does.
     fn publish_frames(&mut self, second: u64, facts: &[Arc<v1::BillingFact>], rng: &mut Rng) {
-        let running_nodes: Vec<usize> = (0..3).filter(|node_index| self.nodes[*node_index].up_at_second <= second).collect();
+        let running_nodes: Vec<usize> =
+            (0..3).filter(|node_index| self.nodes[*node_index].up_at_second <= second).collect();
         if running_nodes.is_empty() {
             return;
         }
         let (origin, log) = (self.origin, &mut self.log);
         let now = |node_index: &SimNode| Timestamp(START_MS + second * SECOND + node_index.clock_skew_ms);
-        for (_, frame) in log.delayed_frames.extract_if(.., |(frame_second, _)| *frame_second <= second).collect::<Vec<_>>() {
+        for (_, frame) in
+            log.delayed_frames.extract_if(.., |(frame_second, _)| *frame_second <= second).collect::<Vec<_>>()
+        {
             log.store(origin, second, frame);
         }
 
@@ -301,7 +323,8 @@ impl SimRegion {
             if !self.leaders.contains_key(&shard) && rng.one_in(10) {
                 let node_index = running_nodes[rng.below(running_nodes.len() as u64) as usize];
                 let reader = Reader::new(self.nodes[node_index].id, shard, &METERING);
-                self.leaders.insert(shard, SimShardLeader { node_index, reader, unsent_frames: VecDeque::new() });
+                self.leaders
+                    .insert(shard, SimShardLeader { node_index, reader, unsent_frames: VecDeque::new() });
             }
             let Some(leader) = self.leaders.get_mut(&shard) else { continue };
             let now = now(&self.nodes[leader.node_index]);
@@ -314,9 +337,9 @@ impl SimRegion {
             leader.unsent_frames.pop_front_if(|frame| log.publish(origin, second, frame, rng));
         }
 
-        let (node_index, started_second, writer) = self
-            .writer
-            .get_or_insert_with(|| (running_nodes[rng.below(running_nodes.len() as u64) as usize], second, UsageWriter::default()));
+        let (node_index, started_second, writer) = self.writer.get_or_insert_with(|| {
+            (running_nodes[rng.below(running_nodes.len() as u64) as usize], second, UsageWriter::default())
+        });
         let view = UsageWriterView {
             node: self.nodes[*node_index].id,
             origin,

@@ -19,9 +19,9 @@ fn build_ledger(cluster: &SimCluster) -> TestLedger {
 }
 
 fn total_usage(ledger: &Ledger, region: RegionId, meter: Meter, tenants: &[u32], months: &[u64]) -> u64 {
-    let rows = tenants
-        .iter()
-        .flat_map(|tenant| months.iter().flat_map(|month_ms| ledger.daily_usage(TenantId(*tenant), month(*month_ms))));
+    let rows = tenants.iter().flat_map(|tenant| {
+        months.iter().flat_map(|month_ms| ledger.daily_usage(TenantId(*tenant), month(*month_ms)))
+    });
     let rows = rows.filter(|row| (row.region, row.meter) == (region, meter));
     rows.flat_map(|row| row.daily_quantities).sum::<Counted>().try_into().unwrap()
 }
@@ -127,7 +127,8 @@ fn kills_and_restore_lose_only_unreported_usage() {
     for seed in 0..30 {
         let cluster = SimCluster::run(seed, true);
         let ledger = check_totals(seed, &cluster);
-        lost_egress_bytes += cluster.regions.iter().map(|sim_region| unreported_egress(&cluster, sim_region)).sum::<u64>();
+        lost_egress_bytes +=
+            cluster.regions.iter().map(|sim_region| unreported_egress(&cluster, sim_region)).sum::<u64>();
         reasons.extend(ledger.adjustments().into_iter().map(|(.., reason)| reason));
         let differences =
             [MARCH, APRIL].map(|month_ms| ledger.inner.reconciliation(month(month_ms)).differences).concat();

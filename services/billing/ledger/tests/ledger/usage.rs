@@ -62,7 +62,11 @@ fn principal_shares_never_exceed_logged_ingress() {
     assert_eq!(usage_rows_for(&ledger, &group_by("stream principal"), "ingress"), expected);
     assert_eq!(usage_rows_for(&ledger, &group_by(""), "ingress"), ["=200"]);
     assert_eq!(
-        usage_rows_for(&ledger, &v1::GetUsageRequest { stream: "orders".into(), ..group_by("region") }, "ingress"),
+        usage_rows_for(
+            &ledger,
+            &v1::GetUsageRequest { stream: "orders".into(), ..group_by("region") },
+            "ingress"
+        ),
         ["us=100"]
     );
 }
@@ -81,14 +85,21 @@ fn merges_deleted_and_recreated_tenant_by_name() {
         [counts(1, MARCH + DAY, &[v1::CountedRow { tenant: 8, ..row(3, 0, 6) }])],
     );
     assert_eq!(usage_rows_for(&ledger, &group_by("tenant stream"), "egress"), ["shop/orders=11"]);
-    assert_eq!(usage_rows_for(&ledger, &group_by("day region"), "egress"), ["2026-03-01/us=5", "2026-03-02/eu=6"]);
+    assert_eq!(
+        usage_rows_for(&ledger, &group_by("day region"), "egress"),
+        ["2026-03-01/us=5", "2026-03-02/eu=6"]
+    );
     assert_eq!(
         visible_rows(&ledger, &group_by("tenant"), "egress", &|tenant, _| tenant == TenantId(8)),
         ["shop=6"]
     );
-    assert_eq!(usage_rows_for(&ledger, &v1::GetUsageRequest { region: "eu".into(), ..group_by("") }, "egress"), ["=6"]);
+    assert_eq!(
+        usage_rows_for(&ledger, &v1::GetUsageRequest { region: "eu".into(), ..group_by("") }, "egress"),
+        ["=6"]
+    );
     assert!(
-        usage_rows_for(&ledger, &v1::GetUsageRequest { tenant: "other".into(), ..group_by("") }, "egress").is_empty()
+        usage_rows_for(&ledger, &v1::GetUsageRequest { tenant: "other".into(), ..group_by("") }, "egress")
+            .is_empty()
     );
 }
 
@@ -109,7 +120,11 @@ fn partial_access_hides_streams_and_other_adjustments() {
     assert_eq!(visible_rows(&ledger, &group_by("stream"), "egress", &after_first_day), ["=6"]);
     assert_eq!(ledger.inner.usage(&group_by(""), month(MARCH), &after_first_day).unwrap().adjustments, []);
     assert_eq!(
-        usage_rows_for(&ledger, &v1::GetUsageRequest { organisation: "acme".into(), ..group_by("tenant") }, "egress"),
+        usage_rows_for(
+            &ledger,
+            &v1::GetUsageRequest { organisation: "acme".into(), ..group_by("tenant") },
+            "egress"
+        ),
         ["shop=5"]
     );
 }

@@ -22,7 +22,9 @@ impl Billing {
         let amount = parse_amount(&budget.amount)
             .map_err(|error| invalid_argument(format!("invalid budget amount: {error}")))?;
         if amount <= Decimal::ZERO {
-            return Err(invalid_argument(format!("invalid budget amount {amount}: expected a value above 0")));
+            return Err(invalid_argument(format!(
+                "invalid budget amount {amount}: expected a value above 0"
+            )));
         }
         let outcome = self.commit_billing_change(BillingChange::PutBudget(budget.clone()), None).await?;
         Ok(v1::PutBudgetResponse { budget: Some(budget), changed: outcome.changed })
@@ -37,7 +39,8 @@ impl Billing {
             token => token.split_once('/').ok_or_else(invalid_page_token)?,
         };
         let view = billing_view(self)?;
-        let rows = view.visible_organisations(start_key.0, &request.organisation).flat_map(|row| row.budgets());
+        let rows =
+            view.visible_organisations(start_key.0, &request.organisation).flat_map(|row| row.budgets());
         let rows = rows.skip_while(|budget| (budget.organisation.as_str(), budget.name.as_str()) < start_key);
         let token = |budget: &v1::Budget| format!("{}/{}", budget.organisation, budget.name);
         let (rows, next_page_token) =

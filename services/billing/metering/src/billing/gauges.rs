@@ -87,7 +87,8 @@ pub async fn run_billing_gauges(billing: Billing) {
             Ok(gauges) => {
                 set_billing_gauges(&billing, gauges);
                 let backoff = (started.elapsed() * REFRESH_BACKOFF_FACTOR).min(MAX_REFRESH_BACKOFF);
-                next_refresh = started + Duration::from_millis(window_ms).min(MAX_REFRESH_INTERVAL).max(backoff);
+                next_refresh =
+                    started + Duration::from_millis(window_ms).min(MAX_REFRESH_INTERVAL).max(backoff);
             }
             Err(error) => tracing::debug!(%error, "failed to compute budgets"),
         }
@@ -96,7 +97,8 @@ pub async fn run_billing_gauges(billing: Billing) {
 
 async fn compute_billing_gauges(billing: &Billing) -> Result<BillingGauges, ApiError> {
     let (state, now) = (billing.catalog().state(), billing.clock().now());
-    let alarm_counts = billing.meter().with_fresh_ledger(move |ledger| count_differences(ledger, now)).await?;
+    let alarm_counts =
+        billing.meter().with_fresh_ledger(move |ledger| count_differences(ledger, now)).await?;
     let (mut priced_ids, mut budgets) = (Vec::new(), Vec::new());
     for row in state.billing().organisations().filter(|row| !row.organisation.rate_card.is_empty()) {
         let id = row.organisation.id;
@@ -121,8 +123,10 @@ async fn compute_billing_gauges(billing: &Billing) -> Result<BillingGauges, ApiE
 
 fn set_billing_gauges(billing: &Billing, gauges: BillingGauges) {
     let metrics = billing.metrics();
-    let samples =
-        gauges.budget_ratios.into_iter().map(|(label, spent, reached)| ((label.clone(), spent), (label, reached)));
+    let samples = gauges
+        .budget_ratios
+        .into_iter()
+        .map(|(label, spent, reached)| ((label.clone(), spent), (label, reached)));
     let (spent, reached) = samples.unzip();
     metrics.budget_spent_ratio.set(spent);
     metrics.budget_reached_ratio.set(reached);

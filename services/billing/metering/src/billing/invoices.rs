@@ -5,7 +5,9 @@ use meridian_invoice::LineExplainer;
 use meridian_ledger::Ledger;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::requests::{MAX_PAGE_SIZE, invalid_argument, invalid_page_token, paginate, parse_month, require_field};
+use super::requests::{
+    MAX_PAGE_SIZE, invalid_argument, invalid_page_token, paginate, parse_month, require_field,
+};
 use super::visibility::BillingView;
 use crate::billing::state::Billing;
 use crate::billing::visibility::billing_view;
@@ -63,7 +65,9 @@ impl Billing {
         let mut current_month = self.current_month();
         if invoice_ref.number.is_empty() {
             if invoice_ref.organisation.is_empty() {
-                return Err(invalid_argument("specify an invoice by its number, or by its organisation and month"));
+                return Err(invalid_argument(
+                    "specify an invoice by its number, or by its organisation and month",
+                ));
             }
             self.gateway().authorize_org_owner(&view.catalog, &invoice_ref.organisation)?;
             self.metered_month(&view.catalog, &invoice_ref.month)?;
@@ -71,7 +75,9 @@ impl Billing {
         }
         let lookup = self.meter().with_fresh_ledger(move |ledger| {
             match meridian_invoice::find_invoice(ledger, &invoice_ref, current_month) {
-                Ok(invoice) => view.can_view_organisation(invoice.organisation_id).then(|| f(ledger, invoice)),
+                Ok(invoice) => {
+                    view.can_view_organisation(invoice.organisation_id).then(|| f(ledger, invoice))
+                }
                 Err(error) if invoice_ref.number.is_empty() => {
                     let organisation_id =
                         meridian_invoice::resolve_organisation_id(ledger, &invoice_ref, current_month);
@@ -97,7 +103,10 @@ impl Billing {
     ) -> Result<v1::GetInvoiceResponse, ApiError> {
         let format = v1::get_invoice_request::Format::try_from(request.format);
         let format = format.map_err(|_| {
-            invalid_argument(format!("this node does not support invoice format {}; upgrade the node", request.format))
+            invalid_argument(format!(
+                "this node does not support invoice format {}; upgrade the node",
+                request.format
+            ))
         })?;
         let wants_final = request.final_draft;
         let lookup = self.with_invoice(request.invoice, move |ledger, mut invoice| {
@@ -152,8 +161,10 @@ impl Billing {
             );
             return Err(ApiError::new(Reason::MonthOpen, message));
         }
-        let (ledger, ()) =
-            self.meter().replay_ledger(sealed_invoice.cut.clone().unwrap_or_default(), (), |(), _| ()).await?;
+        let (ledger, ()) = self
+            .meter()
+            .replay_ledger(sealed_invoice.cut.clone().unwrap_or_default(), (), |(), _| ())
+            .await?;
         run_blocking(move || Ok(meridian_invoice::replay(&ledger, &sealed_invoice))).await
     }
 

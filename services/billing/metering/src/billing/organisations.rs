@@ -51,7 +51,9 @@ impl Billing {
         if let Some(id) = id.filter(|_| !force) {
             let current_month = self.current_month();
             self.meter()
-                .with_fresh_ledger(move |ledger| meridian_invoice::check_fully_billed(ledger, id, current_month))
+                .with_fresh_ledger(move |ledger| {
+                    meridian_invoice::check_fully_billed(ledger, id, current_month)
+                })
                 .await??;
         }
         let deleted = self.commit_billing_delete(BillingChange::DeleteOrganisation(name)).await?;

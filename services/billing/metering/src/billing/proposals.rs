@@ -62,7 +62,8 @@ impl Billing {
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
-        let restored_numbers = v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance };
+        let restored_numbers =
+            v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance };
         let change = BillingChange::ContinueNumbers(restored_numbers);
         Ok(v1::RestoreInvoiceNumbersResponse {
             changed: self.commit_billing_change(change, None).await?.changed,

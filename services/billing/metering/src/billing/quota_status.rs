@@ -10,7 +10,8 @@ use crate::billing::state::Billing;
 fn exhausted_limits(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
     let limits =
         [("streams", quota.streams.zip(used.streams)), ("partitions", quota.partitions.zip(used.partitions))];
-    let exhausted = limits.into_iter().filter(|(_, limits)| limits.is_some_and(|(limit, used)| used >= limit));
+    let exhausted =
+        limits.into_iter().filter(|(_, limits)| limits.is_some_and(|(limit, used)| used >= limit));
     exhausted.map(|(name, _)| name.to_owned()).collect()
 }
 

@@ -26,9 +26,11 @@ fn check_sealed_months(existing_row: &RateCardRow, new_card: &Card) -> Result<()
         return Ok(());
     }
     let name = &existing_row.card.name;
-    let old_card = Card::parse(&existing_row.card.text).map_err(|error| card_error(Reason::Internal, name, error))?;
+    let old_card =
+        Card::parse(&existing_row.card.text).map_err(|error| card_error(Reason::Internal, name, error))?;
     let sealed_through = parse_month(&existing_row.last_invoiced_month)?;
-    old_card.check_unchanged_through(new_card, sealed_through)
+    old_card
+        .check_unchanged_through(new_card, sealed_through)
         .map_err(|error| card_error(Reason::MonthSealed, name, error))
 }
 
@@ -76,8 +78,10 @@ impl Billing {
             let identical_row = existing_row.filter(|existing_row| existing_row.card.text == card.text);
             let next_version =
                 || v1::RateCard { version: billing.next_card_version(&card.name), ..card.clone() };
-            let rate_card =
-                Some(identical_row.map_or_else(next_version, |existing_row| v1::RateCard::clone(&existing_row.card)));
+            let rate_card = Some(
+                identical_row
+                    .map_or_else(next_version, |existing_row| v1::RateCard::clone(&existing_row.card)),
+            );
             return Ok(v1::PutRateCardResponse { rate_card, changed: identical_row.is_none() });
         }
         let change = BillingChange::PutRateCard(card.clone());
@@ -135,7 +139,11 @@ impl Billing {
             };
             let is_visible =
                 view.is_unrestricted() || ledger.facts().invoices().iter().map(AsRef::as_ref).any(uses_card);
-            ledger.facts().card_version(&name, version).filter(|_| is_visible).map(|card| card.catalog_row.clone())
+            ledger
+                .facts()
+                .card_version(&name, version)
+                .filter(|_| is_visible)
+                .map(|card| card.catalog_row.clone())
         });
         Ok(v1::ListRateCardsResponse {
             rate_cards: lookup.await?.into_iter().collect(),

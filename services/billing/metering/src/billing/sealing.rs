@@ -201,7 +201,8 @@ impl Billing {
             self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         }
         let seal_request = Arc::new(SealRequest { month, organisation, allow_early, is_final });
-        let (mut response, mut next_organisation) = (v1::SealInvoicesResponse::default(), Some(String::new()));
+        let (mut response, mut next_organisation) =
+            (v1::SealInvoicesResponse::default(), Some(String::new()));
         while let Some(first_organisation) = next_organisation {
             let batch =
                 retry_on_conflict(|| self.seal_batch(seal_request.clone(), first_organisation.clone()))

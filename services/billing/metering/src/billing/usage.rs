@@ -82,7 +82,9 @@ impl Billing {
         let state = self.catalog().state();
         let metering = state.billing().metering().copied();
         let regions = match metering {
-            Some(_) => self.meter().with_fresh_ledger(move |ledger| region_watermarks(&state, ledger)).await?,
+            Some(_) => {
+                self.meter().with_fresh_ledger(move |ledger| region_watermarks(&state, ledger)).await?
+            }
             None => Vec::new(),
         };
         Ok(v1::GetMeteringResponse { metering, regions })
@@ -95,9 +97,12 @@ impl Billing {
         let view = billing_view(self)?;
         let month = self.metered_month(&view.catalog, &request.month)?;
         let usage = move |ledger: &Ledger| {
-            let owns_tenant_day = |tenant, day| ledger.facts().billing_owner(tenant, day).is_some_and(|id| view.can_view_organisation(id));
-            let usage = ledger
-                .usage(&request, month, &|tenant, day| view.can_view_tenant(tenant) || owns_tenant_day(tenant, day))?;
+            let owns_tenant_day = |tenant, day| {
+                ledger.facts().billing_owner(tenant, day).is_some_and(|id| view.can_view_organisation(id))
+            };
+            let usage = ledger.usage(&request, month, &|tenant, day| {
+                view.can_view_tenant(tenant) || owns_tenant_day(tenant, day)
+            })?;
             // Compute the sealed time here, because the ledger's value would be held back by regions that no longer
             // have nodes.
             let sealed_through = metered_regions(&view.catalog).map(|region| ledger.watermark(region.id).0);

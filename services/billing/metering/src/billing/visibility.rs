@@ -96,7 +96,8 @@ impl BillingView {
     /// Whether the caller may view the tenant, or owns the organisation that it currently belongs to.
     pub fn can_view_or_owns_tenant(&self, tenant: TenantId) -> bool {
         let organisation = self.catalog.billing().organisation_of(tenant);
-        organisation.is_some_and(|row| self.can_view_organisation(row.organisation.id)) || self.can_view_tenant(tenant)
+        organisation.is_some_and(|row| self.can_view_organisation(row.organisation.id))
+            || self.can_view_tenant(tenant)
     }
 
     /// Whether the caller can see the principal's quota. Every principal can see its own.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_ledger::{UsageCounts, Reporter};
+use meridian_ledger::{Reporter, UsageCounts};
 use tokio::sync::{Mutex, Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -93,8 +93,15 @@ impl UsageMeter {
         pending_reports.add(encode_frames(reporter.lock().await.final_reports(self.clock().now())));
         let local_origin = self.host().local_origin();
         // After a restore, leave the reports for the next start, which writes them as the new incarnation.
-        if self.catalog().state().region(local_origin.region).is_some_and(|region| region.origin() == local_origin) {
-            let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, self.send_reports(context, &mut pending_reports)).await;
+        if self
+            .catalog()
+            .state()
+            .region(local_origin.region)
+            .is_some_and(|region| region.origin() == local_origin)
+        {
+            let _ =
+                tokio::time::timeout(FINAL_WRITE_TIMEOUT, self.send_reports(context, &mut pending_reports))
+                    .await;
             pending_reports.prune(|position| self.is_in_second_region(position));
         }
         self.save_reports(pending_reports.encode()).await;

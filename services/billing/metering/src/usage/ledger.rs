@@ -38,13 +38,16 @@ impl UsageMeter {
         self.check_readable()?;
         let state = self.catalog().state();
         state.billing().metering().ok_or_else(not_metered_error)?;
-        let (required_fact_number, deadline) = (state.billing().last_fact_number(), Instant::now() + LEDGER_SYNC_TIMEOUT);
+        let (required_fact_number, deadline) =
+            (state.billing().last_fact_number(), Instant::now() + LEDGER_SYNC_TIMEOUT);
         let mut reason = "this node is still reading the usage stream".to_owned();
         while let Ok(sync_result) = tokio::time::timeout_at(deadline, self.refresh_ledger()).await {
             reason = match sync_result.read_errors.into_values().next() {
                 Some(error) if error.reason == Reason::Damaged => return Err(error),
                 Some(error) => format!("cannot read the usage stream to its end ({})", error.message),
-                None if sync_result.last_fact_number >= required_fact_number => return self.with_ledger(f).await,
+                None if sync_result.last_fact_number >= required_fact_number => {
+                    return self.with_ledger(f).await;
+                }
                 None => format!(
                     "region {} has written only {} of the {required_fact_number} billing changes to its usage stream. \
                      Check that a majority of the region's nodes is running and has free disk space",
@@ -159,7 +162,8 @@ impl UsageMeter {
     ) -> Result<bool, ApiError> {
         for lane in region.origins().map(|origin| context.lane(origin)) {
             self.check_reachable(lane)?;
-            let (mut next_offset, mut end_offset) = (ledger.read().await.next_offset(lane.origin), Offset(u64::MAX));
+            let (mut next_offset, mut end_offset) =
+                (ledger.read().await.next_offset(lane.origin), Offset(u64::MAX));
             while let Some(chunk) = self.read_usage_chunk(lane, next_offset, end_offset).await? {
                 // Stop at the end offset first seen, leaving newer frames for the next pass over the stream.
                 (next_offset, end_offset) = (chunk.next_offset, end_offset.min(chunk.lane_end));

@@ -144,7 +144,8 @@ impl UsageMeter {
                 let (index, catalog) = (self.host().reader(), self.catalog().state());
                 let scan = tokio::task::spawn_blocking(move || {
                     let frames: Vec<Bytes> =
-                        encode_frames(scan_shards(&mut led_shards, &index, &catalog, now, is_final)).collect();
+                        encode_frames(scan_shards(&mut led_shards, &index, &catalog, now, is_final))
+                            .collect();
                     (led_shards, frames)
                 });
                 // A join error means that the node is shutting down.

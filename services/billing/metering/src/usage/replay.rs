@@ -32,10 +32,13 @@ impl LaneChunk {
     /// DAMAGED if a batch cannot be decoded.
     pub fn apply_all(self, mut apply: impl FnMut(Origin, Offset, &[u8]) -> bool) -> Result<bool, ApiError> {
         for LaneBatch { base_offset, batch, .. } in self.batches {
-            let records = decode(batch, &Limits::STORED).map_err(|error| damaged_batch_error(self.lane, base_offset, &error))?;
+            let records = decode(batch, &Limits::STORED)
+                .map_err(|error| damaged_batch_error(self.lane, base_offset, &error))?;
             for (offset, record) in (base_offset.0..).map(Offset).zip(records) {
                 let value = record.event.value.unwrap_or_default();
-                if (self.from_offset..self.next_offset).contains(&offset) && !apply(self.lane.origin, offset, &value) {
+                if (self.from_offset..self.next_offset).contains(&offset)
+                    && !apply(self.lane.origin, offset, &value)
+                {
                     return Ok(false);
                 }
             }
@@ -72,7 +75,13 @@ impl UsageMeter {
             }
             next_offset = batch.next_offset();
         }
-        Ok((next_offset > from_offset).then(|| LaneChunk { lane, batches, from_offset, next_offset: next_offset.min(until), lane_end }))
+        Ok((next_offset > from_offset).then(|| LaneChunk {
+            lane,
+            batches,
+            from_offset,
+            next_offset: next_offset.min(until),
+            lane_end,
+        }))
     }
 
     /// Rebuilds the ledger from the first frame up to `cut`. `observe` is called with each entry that a frame adds.

@@ -120,8 +120,11 @@ impl UsageMeter {
         let mut awaiting_mirror: Option<(u64, FramePosition)> = None;
         loop {
             tokio::time::sleep(context.until_next_poll(self.clock().now())).await;
-            let first_pending_fact = self.catalog().state().billing().pending_facts().next().map(|fact| fact.number);
-            let (Some(first_pending_fact), Some((shard, _))) = (first_pending_fact, self.led_usage_shard(context)) else {
+            let first_pending_fact =
+                self.catalog().state().billing().pending_facts().next().map(|fact| fact.number);
+            let (Some(first_pending_fact), Some((shard, _))) =
+                (first_pending_fact, self.led_usage_shard(context))
+            else {
                 awaiting_mirror = None;
                 continue;
             };
@@ -154,8 +157,9 @@ impl UsageMeter {
             let sealed_through = Some(self.ledger_state().last_sync.borrow())
                 .filter(|sync_result| sync_result.request_count > 0)
                 .map(|sync_result| sync_result.sealed_through);
-            let unsealed_secs =
-                sealed_through.filter(|_| is_usage_writer).map(|sealed_through| unsealed_seconds(context, sealed_through, now));
+            let unsealed_secs = sealed_through
+                .filter(|_| is_usage_writer)
+                .map(|sealed_through| unsealed_seconds(context, sealed_through, now));
             self.metrics().usage_unsealed_seconds.set(unsealed_secs);
             tokio::time::sleep(context.until_next_poll(now)).await;
         }

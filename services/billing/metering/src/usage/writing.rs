@@ -158,9 +158,12 @@ impl UsageMeter {
     /// NOT_READY if no other region has the lane within `MIRROR_TIMEOUT`. Also NOT_METERED and SHARD_UNREACHABLE.
     pub(crate) async fn wait_for_cut_mirrored(&self, cut: Option<&v1::UsageCut>) -> Result<(), ApiError> {
         let local_origin = self.host().local_origin();
-        let last_offset = cut.and_then(|cut| last_offset_in_cut(cut, local_origin)).filter(|_| !self.is_only_region());
+        let last_offset =
+            cut.and_then(|cut| last_offset_in_cut(cut, local_origin)).filter(|_| !self.is_only_region());
         let Some(last_offset) = last_offset else { return Ok(()) };
-        let lane = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered_error)?.lane(local_origin);
+        let lane = MeteringContext::from_catalog(&self.catalog().state())
+            .ok_or_else(not_metered_error)?
+            .lane(local_origin);
         let region = &self.local_node().region;
         let reason = match self.gateway().find_frame(lane, last_offset).await? {
             Some((frame, _)) => {

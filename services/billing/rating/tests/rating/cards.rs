@@ -2,7 +2,7 @@
 
 use meridian_rating::Card;
 
-use crate::support::{parse_card, card_with_price, manual_cards};
+use crate::support::{card_with_price, manual_cards, parse_card};
 
 #[test]
 fn equivalent_spellings_parse_to_same_card() {
@@ -16,12 +16,16 @@ fn equivalent_spellings_parse_to_same_card() {
         assert_eq!(parse_card(&text), canonical_card, "{text}");
     }
     // These two prices would be equal as floats.
-    assert_ne!(parse_card(&card_with_price("price = 0.100000000000000001")), parse_card(&card_with_price("price = 0.1")));
+    assert_ne!(
+        parse_card(&card_with_price("price = 0.100000000000000001")),
+        parse_card(&card_with_price("price = 0.1"))
+    );
 }
 
 #[test]
 fn accepts_stripe_and_lago_tier_syntax() {
-    let tiers = |tiers: &str| parse_card(&card_with_price(&format!("model = \"graduated\"\ntiers = [{tiers}]")));
+    let tiers =
+        |tiers: &str| parse_card(&card_with_price(&format!("model = \"graduated\"\ntiers = [{tiers}]")));
     let canonical_card = tiers("{ up_to = 10, price = 2 }, { price = 1 }");
     assert_eq!(tiers("{ up_to = 10, price = 2 }, { up_to = inf, price = 1 }"), canonical_card);
     assert_eq!(tiers("{ from = 0, up_to = 10, price = 2 }, { from = 10, price = 1 }"), canonical_card);
@@ -131,8 +135,8 @@ fn rate_card_edit_may_change_only_unbilled_months() {
     let text = manual_cards()[1];
     let check_edit = |from: &str, to: &str, billed_month: &str| {
         assert!(text.contains(from), "{from}");
-        let result =
-            parse_card(text).check_unchanged_through(&parse_card(&text.replacen(from, to, 1)), billed_month.parse().unwrap());
+        let result = parse_card(text)
+            .check_unchanged_through(&parse_card(&text.replacen(from, to, 1)), billed_month.parse().unwrap());
         result.map_err(|error| error.to_string())
     };
     for (from, to, allowed_through, expected) in [
@@ -158,6 +162,7 @@ fn rate_card_edit_may_change_only_unbilled_months() {
     assert_eq!(check_edit("price = 0.08", "price = \"0.080\"", "2027-01"), Ok(()));
     assert_eq!(check_edit("[[period]]", "[[period]]\nfrom = 2025-01-01\n[[period]]", "2027-01"), Ok(()));
     assert!(
-        check_edit("[[period]]", "[[period]]\nfrom = 2025-01-01\nminimum = 1\n[[period]]", "2027-01").is_err()
+        check_edit("[[period]]", "[[period]]\nfrom = 2025-01-01\nminimum = 1\n[[period]]", "2027-01")
+            .is_err()
     );
 }

@@ -3,7 +3,7 @@
 use meridian_rating::Meter::{Egress, Ingress, Requests, Storage};
 use meridian_rating::{CarryOver, ChargeItem, MonthUsage, RateError, Terms};
 
-use crate::support::{GIB, amounts, parse_card, card_with_price, manual_cards, rate, total, try_rate};
+use crate::support::{GIB, amounts, card_with_price, manual_cards, parse_card, rate, total, try_rate};
 
 /// Returns the cost in cents of `requests` requests in one month.
 fn cost_in_cents(price: &str, requests: u128) -> i128 {
@@ -26,7 +26,10 @@ fn manual_examples_are_correct() {
     ];
     let charges = rate(&parse_card(full_card), "2026-01", &usage_rows);
     assert_eq!(amounts(&charges), [7_000, 10_000, 1_600, 142, 1_200, -10_000]);
-    assert_eq!(charges[0].pricing_steps, ["10 GiB free", "tier 1: 1000 GiB × 0.05", "tier 2: 500 GiB × 0.04"]);
+    assert_eq!(
+        charges[0].pricing_steps,
+        ["10 GiB free", "tier 1: 1000 GiB × 0.05", "tier 2: 500 GiB × 0.04"]
+    );
     assert_eq!(charges[3].item, ChargeItem::Usage(Storage, Some("eu".to_owned())));
 }
 
@@ -42,7 +45,12 @@ fn rounds_half_to_even_exactly() {
     );
     let half_cent_bytes = 5 * 10u128.pow(30);
     assert_eq!(
-        [half_cent_bytes, half_cent_bytes + 1].map(|bytes| total(&rate(&tiny_price_card, "2026-01", &[(Egress, "us", "01", bytes)])).0),
+        [half_cent_bytes, half_cent_bytes + 1].map(|bytes| total(&rate(
+            &tiny_price_card,
+            "2026-01",
+            &[(Egress, "us", "01", bytes)]
+        ))
+        .0),
         [0, 1]
     );
     // Two tiers of 0.4 cents each are rounded together.
@@ -83,7 +91,8 @@ fn partial_package_is_charged_in_full() {
 #[test]
 fn usage_accumulates_across_mid_month_price_change() {
     let rate_both_periods = |first_price: &str, second_price: &str| {
-        let second_period = card_with_price(second_price).replace("currency = \"USD\"\n", "").replace("01-01", "01-16");
+        let second_period =
+            card_with_price(second_price).replace("currency = \"USD\"\n", "").replace("01-01", "01-16");
         let usage_rows = [(Requests, "us", "15", 70), (Requests, "eu", "16", 70)];
         amounts(&rate(&parse_card(&(card_with_price(first_price) + &second_period)), "2026-01", &usage_rows))
     };
@@ -144,12 +153,16 @@ fn credits_carry_over_and_commitment_is_billed_in_last_month() {
         [[credit]]\nname = \"short\"\nfrom = 2026-01-31\nuntil = 2026-02-01\namount = 50",
     ));
     let mut carry_over = CarryOver::default();
-    let months = ["2026-01", "2026-02", "2026-03", "2026-04", "2026-05"]
-        .map(|month| amounts(&try_rate(&card, month, &[(Requests, "us", "02", 20)], &mut carry_over).unwrap()));
+    let months = ["2026-01", "2026-02", "2026-03", "2026-04", "2026-05"].map(|month| {
+        amounts(&try_rate(&card, month, &[(Requests, "us", "02", 20)], &mut carry_over).unwrap())
+    });
     // 10 USD of the credit `short` expires unused. By April, 60 of the committed 100 is spent, and 25 of the credit
     // `lasting` remains.
     let charge_and_credit = [2_000, -2_000];
-    assert_eq!(months, [&charge_and_credit[..], &charge_and_credit, &charge_and_credit, &[2_000, 4_000, -2_500], &[2_000]]);
+    assert_eq!(
+        months,
+        [&charge_and_credit[..], &charge_and_credit, &charge_and_credit, &[2_000, 4_000, -2_500], &[2_000]]
+    );
 }
 
 #[test]
@@ -157,7 +170,12 @@ fn rejects_oversized_amount() {
     for price in ["price = 999999999999999999", "model = \"package\"\nsize = 1\nprice = 1e17"] {
         for counts in [[10, 0], [u128::MAX, 0], [u128::MAX, u128::MAX]] {
             let usage_rows = [(Requests, "us", "01", counts[0]), (Requests, "us", "02", counts[1])];
-            let result = try_rate(&parse_card(&card_with_price(price)), "2026-01", &usage_rows, &mut CarryOver::default());
+            let result = try_rate(
+                &parse_card(&card_with_price(price)),
+                "2026-01",
+                &usage_rows,
+                &mut CarryOver::default(),
+            );
             assert!(matches!(result, Err(RateError::TooLarge(_))), "{result:?}");
         }
     }

@@ -1,10 +1,10 @@
 //! Property tests for any card and any usage. The seed is fixed.
 
 use meridian_rating::Meter::Requests;
-use meridian_rating::{Amount, Charge, Decimal, ChargeItem, split};
+use meridian_rating::{Amount, Charge, ChargeItem, Decimal, split};
 use proptest::prelude::*;
 
-use crate::support::{parse_card, card_with_price, rate, total};
+use crate::support::{card_with_price, parse_card, rate, total};
 
 /// Generates a price in TOML. Amounts are multiples of `step` ten-thousandths.
 fn price(models: &'static [&'static str], step: i64) -> impl Strategy<Value = String> {
@@ -20,7 +20,9 @@ fn price(models: &'static [&'static str], step: i64) -> impl Strategy<Value = St
         let keys = match model {
             "flat" => format!("price = {}", money(first_price)),
             "package" => format!("size = {size}\nprice = {}", money(first_price)),
-            _ => format!("tiers = [{}{{ price = {} }}]", tier_entries.collect::<String>(), money(first_price)),
+            _ => {
+                format!("tiers = [{}{{ price = {} }}]", tier_entries.collect::<String>(), money(first_price))
+            }
         };
         format!("model = \"{model}\"\nfree = {free}\n{keys}")
     })

@@ -25,8 +25,13 @@ fn calendar_matches_jiff() {
 
 #[test]
 fn rejects_invalid_days_and_months() {
-    for invalid_text in ["", "2026", "2026-3", "2026-13", "2026-00", "1969-12", "+026-01", "2026-03-01", "März"] {
-        assert!(invalid_text.parse::<Month>().unwrap_err().to_string().contains("as 2026-03"), "{invalid_text}");
+    for invalid_text in
+        ["", "2026", "2026-3", "2026-13", "2026-00", "1969-12", "+026-01", "2026-03-01", "März"]
+    {
+        assert!(
+            invalid_text.parse::<Month>().unwrap_err().to_string().contains("as 2026-03"),
+            "{invalid_text}"
+        );
     }
     assert_eq!("2026-02-29".parse::<Day>().unwrap_err().to_string(), "invalid day 29: 2026-02 has 28 days");
     for invalid_text in ["2026-02-00", "2026-02", "01.02.2026", "2026-02-1"] {
@@ -96,7 +101,9 @@ fn currency_formats_and_parses_with_its_decimals() {
         );
         assert!(matches!(currency.parse("0.00001"), Err(AmountError::TooPrecise { .. })));
     }
-    assert!(["", " ", "XXX", "€", "EURO"].iter().all(|invalid_text| invalid_text.parse::<Currency>().is_err()));
+    assert!(
+        ["", " ", "XXX", "€", "EURO"].iter().all(|invalid_text| invalid_text.parse::<Currency>().is_err())
+    );
 }
 
 #[test]

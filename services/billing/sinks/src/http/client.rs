@@ -118,7 +118,8 @@ impl HttpClient {
             Ok::<_, String>((head, String::from_utf8_lossy(&bytes).into_owned()))
         };
         let timeout_message = |_| format!("{host} did not respond within {} s", REQUEST_TIMEOUT.as_secs());
-        let (head, body_text) = Box::pin(timeout(REQUEST_TIMEOUT, exchange)).await.map_err(timeout_message)??;
+        let (head, body_text) =
+            Box::pin(timeout(REQUEST_TIMEOUT, exchange)).await.map_err(timeout_message)??;
         let redacted_body = secret.map_or_else(|| body_text.clone(), |secret| secret.redact(&body_text));
         let excerpt: String = redacted_body
             .split_whitespace()

@@ -124,8 +124,9 @@ impl RemoteMeter {
                 };
                 let describe_value =
                     |value: &str| if value.is_empty() { "unset".to_owned() } else { format!("{value:?}") };
-                (actual != expected)
-                    .then(|| format!("{path} is {} but must be {}", describe_value(&actual), describe_value(expected)))
+                (actual != expected).then(|| {
+                    format!("{path} is {} but must be {}", describe_value(&actual), describe_value(expected))
+                })
             });
             Some(Self { name: meter[name_field].as_str()?.to_owned(), problems: problems.collect() })
         };

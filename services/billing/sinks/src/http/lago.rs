@@ -23,7 +23,8 @@ pub(super) async fn send(
     let response = client.post("/api/v1/events/batch", "application/json", body.to_string()).await?;
     // Lago rejects a whole batch if it already has one of the events, so a duplicate error means success only for a
     // single event.
-    if records.len() == 1 && response.status == 422 && response.body_text.contains("\"value_already_exist\"") {
+    if records.len() == 1 && response.status == 422 && response.body_text.contains("\"value_already_exist\"")
+    {
         return Ok(());
     }
     response.into_result()

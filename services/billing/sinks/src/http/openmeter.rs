@@ -67,7 +67,8 @@ pub(super) async fn check_deduplication(client: &HttpClient, cluster: &str) -> R
     let deadline = Instant::now() + TEST_EVENT_TIMEOUT;
     while Instant::now() < deadline {
         // One query finds all the test events, because OpenMeter's `id` filter matches part of an id.
-        let stored_events = client.get(&format!("/api/v1/events?id={prefix}")).await.map_err(inconclusive_error)?;
+        let stored_events =
+            client.get(&format!("/api/v1/events?id={prefix}")).await.map_err(inconclusive_error)?;
         let count_stored = |id: &str| {
             stored_events.as_array().into_iter().flatten().filter(|item| item["event"]["id"] == id).count()
         };

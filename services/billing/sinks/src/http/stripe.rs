@@ -31,9 +31,11 @@ fn convert_quantity(mapping: &ServiceMapping, usage: &UsageEntry) -> (i128, u32)
     };
     let unit_size = unit.size(Month::of(usage.from));
     let digits = |decimals: u32| {
-        i128::try_from(scaled(usage.quantity.unsigned_abs(), 10_u128.pow(decimals), unit_size)).unwrap_or(i128::MAX)
+        i128::try_from(scaled(usage.quantity.unsigned_abs(), 10_u128.pow(decimals), unit_size))
+            .unwrap_or(i128::MAX)
     };
-    let decimals = (0..=MAX_VALUE_DECIMALS).rev().find(|decimals| digits(*decimals) <= MAX_EVENT_VALUE).unwrap_or(0);
+    let decimals =
+        (0..=MAX_VALUE_DECIMALS).rev().find(|decimals| digits(*decimals) <= MAX_EVENT_VALUE).unwrap_or(0);
     (digits(decimals) * usage.quantity.signum(), decimals)
 }
 
@@ -41,12 +43,17 @@ pub(super) fn classify(mapping: &ServiceMapping, record: &Record, now: Timestamp
     match mapping.billing_event(record).map(|event| &event.usage.entry) {
         Err(eligibility) => eligibility,
         // Reject usage that is too old instead of redating it, because Stripe would then bill it in another period.
-        Ok(usage) if now.0.saturating_sub(usage.from.0) > MAX_EVENT_AGE_MS => Eligibility::Ineligible(format!(
-            "Stripe rejects usage older than 35 days, and this usage is from {}; bill this usage \
+        Ok(usage) if now.0.saturating_sub(usage.from.0) > MAX_EVENT_AGE_MS => {
+            Eligibility::Ineligible(format!(
+                "Stripe rejects usage older than 35 days, and this usage is from {}; bill this usage \
              manually, or skip it with `since`",
-            format_rfc3339(usage.from)
-        )),
-        Ok(usage) if convert_quantity(mapping, usage).0.saturating_abs() > MAX_EVENT_VALUE * MAX_EVENTS_PER_RECORD => {
+                format_rfc3339(usage.from)
+            ))
+        }
+        Ok(usage)
+            if convert_quantity(mapping, usage).0.saturating_abs()
+                > MAX_EVENT_VALUE * MAX_EVENTS_PER_RECORD =>
+        {
             Eligibility::Ineligible(format!(
                 "a quantity of {} {} exceeds Stripe's maximum value; bill this usage manually",
                 usage.quantity,
@@ -74,7 +81,8 @@ pub(super) async fn send(
         let ((mut remaining_value, decimals), mut part_number) = (convert_quantity(mapping, usage), 1);
         while remaining_value != 0 {
             let value = remaining_value.clamp(-MAX_EVENT_VALUE, MAX_EVENT_VALUE);
-            let identifier = if part_number == 1 { event.id.to_owned() } else { format!("{}-{part_number}", event.id) };
+            let identifier =
+                if part_number == 1 { event.id.to_owned() } else { format!("{}-{part_number}", event.id) };
             let body = encode_form(&[
                 ("event_name", &event.meter_name),
                 ("identifier", &identifier),

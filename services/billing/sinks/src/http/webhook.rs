@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::client::{HttpClient, HttpResponse};
 use super::cloud_event::{self, BATCH_MEDIA_TYPE, SINGLE_MEDIA_TYPE};
 use crate::outcome::DeliveryError;
-use crate::record::{RecordBody, Record};
+use crate::record::{Record, RecordBody};
 use crate::secret::Secret;
 
 /// Parses the signing keys. A secret has several during key rotation.
@@ -38,7 +38,9 @@ pub(super) async fn send(
 ) -> Result<(), DeliveryError> {
     let events = records.iter().map(|record| {
         let (kind, subject) = match &record.body {
-            RecordBody::ResolvedUsage(usage) if usage.entry.reason.is_some() => ("meridian.usage.adjusted", &usage.tenant),
+            RecordBody::ResolvedUsage(usage) if usage.entry.reason.is_some() => {
+                ("meridian.usage.adjusted", &usage.tenant)
+            }
             RecordBody::ResolvedUsage(usage) => ("meridian.usage.sealed", &usage.tenant),
             RecordBody::Invoice(invoice) if invoice.kind() == Kind::CreditNote => {
                 ("meridian.credit_note.sealed", &invoice.organisation)
@@ -53,8 +55,14 @@ pub(super) async fn send(
 /// Sends a test event, which is the only way to verify that the signature is accepted.
 pub(super) async fn check(client: &HttpClient, cluster: &str, is_batched: bool) -> Result<String, String> {
     let now = SystemClock.now();
-    let event =
-        cloud_event::build_event(cluster, &format!("check-{}", now.0), "meridian.check", "check", now, json!({}));
+    let event = cloud_event::build_event(
+        cluster,
+        &format!("check-{}", now.0),
+        "meridian.check",
+        "check",
+        now,
+        json!({}),
+    );
     let response = post(client, vec![event], is_batched).await?;
     if response.status.is_success() {
         Ok("the endpoint accepted a signed event of type meridian.check".to_owned())
@@ -75,7 +83,8 @@ async fn post(client: &HttpClient, events: Vec<Value>, is_batched: bool) -> Resu
     let secret = client.secret()?;
     let unix_seconds = SystemClock.now().0 / 1000;
     let signed_payload = format!("{id}.{unix_seconds}.{body}");
-    let sign = |key: &hmac::Key| format!("v1,{}", STANDARD.encode(hmac::sign(key, signed_payload.as_bytes())));
+    let sign =
+        |key: &hmac::Key| format!("v1,{}", STANDARD.encode(hmac::sign(key, signed_payload.as_bytes())));
     let signatures: Vec<String> = signing_keys(secret.as_ref())?.iter().map(sign).collect();
     let request = Request::post(&client.url)
         .header(CONTENT_TYPE, format!("{media_type}; charset=utf-8"))

@@ -63,7 +63,8 @@ impl PostgresConnector {
         if let Some(password) = &self.password {
             settings.password(password.read()?.reveal());
         }
-        let describe_error = |error: &dyn std::error::Error| format!("{host}:{port}: {}", format_with_causes(error));
+        let describe_error =
+            |error: &dyn std::error::Error| format!("{host}:{port}: {}", format_with_causes(error));
         let tcp = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| describe_error(&error))?;
         tcp.set_nodelay(true).map_err(|error| describe_error(&error))?;
         let handshake = TlsHandshake { tls: self.tls.clone(), host: host.clone() };

@@ -41,7 +41,11 @@ impl From<tokio_postgres::Error> for DeliveryError {
 
 impl PostgresReceiver {
     pub fn new(sink: &SinkConfig, database: &DatabaseConfig) -> Result<Self, String> {
-        Ok(Self { dialer: PostgresConnector::new(sink, database)?, schema: database.schema.clone(), connection: None })
+        Ok(Self {
+            dialer: PostgresConnector::new(sink, database)?,
+            schema: database.schema.clone(),
+            connection: None,
+        })
     }
 
     pub async fn store(
@@ -105,18 +109,23 @@ impl PostgresReceiver {
                 if tables_existed { "the tables exist" } else { "the first run will create the tables" };
             Ok(format!("PostgreSQL {version}, {encryption}; {tables}"))
         };
-        Box::pin(timeout(QUERY_TIMEOUT, check_attempt)).await.unwrap_or_else(|_| Err(timeout_error())).map_err(
-            |error| match error {
+        Box::pin(timeout(QUERY_TIMEOUT, check_attempt))
+            .await
+            .unwrap_or_else(|_| Err(timeout_error()))
+            .map_err(|error| match error {
                 DeliveryError::Retryable { reason, .. } | DeliveryError::Rejected(reason) => reason,
                 DeliveryError::PositionMismatch(_) => {
                     "the database records a different export position than the state file".to_owned()
                 }
-            },
-        )
+            })
     }
 
     /// Creates or migrates the tables. Returns whether they already existed.
-    async fn prepare_tables(&self, transaction: &Transaction<'_>, cluster: &str) -> Result<bool, DeliveryError> {
+    async fn prepare_tables(
+        &self,
+        transaction: &Transaction<'_>,
+        cluster: &str,
+    ) -> Result<bool, DeliveryError> {
         let schema = &self.schema;
         transaction
             .execute("SELECT pg_advisory_xact_lock(hashtext($1))", &[&format!("meridian sink {schema}")])

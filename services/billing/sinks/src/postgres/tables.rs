@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tokio_postgres::{Error, Transaction};
 
-use crate::record::{RecordBody, Record};
+use crate::record::{Record, RecordBody};
 
 /// The migration scripts. The script at index `n` upgrades the schema from version `n` to `n + 1`.
 const MIGRATIONS: [&str; 1] = [include_str!("version_1.sql")];
@@ -46,7 +46,9 @@ pub(super) async fn insert_records(transaction: &Transaction<'_>, records: &[Rec
         let mut row = replace_nul_chars(record.to_json());
         row["id"] = record.id.as_str().into();
         match &record.body {
-            RecordBody::ResolvedUsage(record_usage) if record_usage.entry.reason.is_some() => adjustments.push(row),
+            RecordBody::ResolvedUsage(record_usage) if record_usage.entry.reason.is_some() => {
+                adjustments.push(row)
+            }
             RecordBody::ResolvedUsage(_) => usage.push(row),
             RecordBody::Invoice(invoice) => {
                 for line in row["lines"].take().as_array_mut().into_iter().flatten() {

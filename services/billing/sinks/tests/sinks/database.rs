@@ -34,7 +34,9 @@ impl TestDatabase {
     pub fn start(test_name: &str) -> Option<Self> {
         let default_build_dir = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian"));
         let build_dir = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from).or_else(default_build_dir);
-        let Some(bin_dir) = build_dir.and_then(|build_dir| build_dir.join("postgres/bin").canonicalize().ok()) else {
+        let Some(bin_dir) =
+            build_dir.and_then(|build_dir| build_dir.join("postgres/bin").canonicalize().ok())
+        else {
             writeln!(
                 std::io::stderr(),
                 "SKIPPED: {test_name}: there is no PostgreSQL: run infra/postgres/fetch.sh"
@@ -45,7 +47,8 @@ impl TestDatabase {
         let dir = TempDir::new_in("/tmp").unwrap();
         let validity = Validity::lasting(Duration::from_secs(3600));
         let authority = Authority::new("db.test", validity).unwrap();
-        let server_certificate = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
+        let server_certificate =
+            authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
         let key_path = server_certificate.write(dir.path(), "db").unwrap().key.unwrap();
         std::fs::write(dir.path().join("password"), API_KEY).unwrap();
         let is_root = key_path.metadata().unwrap().uid() == 0;
@@ -54,7 +57,14 @@ impl TestDatabase {
             .filter_map(|port| Some((port, UdpSocket::bind(("127.0.0.1", port)).ok()?)))
             .find(|(port, _)| TcpListener::bind(("127.0.0.1", *port)).is_ok())
             .unwrap();
-        let database = Self { dir, bin_dir, is_root, port, _port_lock, ca_certificate: authority.certificate_and_key().certificate };
+        let database = Self {
+            dir,
+            bin_dir,
+            is_root,
+            port,
+            _port_lock,
+            ca_certificate: authority.certificate_and_key().certificate,
+        };
         if is_root {
             for file in ["", "db.crt", "db.key", "password"] {
                 chown(database.dir.path().join(file), Some(NOBODY_UID), Some(NOBODY_UID)).unwrap();
@@ -110,12 +120,22 @@ impl TestDatabase {
         let (client, connection) = settings.connect_raw(tcp, NoTls).await.unwrap();
         tokio::spawn(connection);
         let format_row = |message| match message {
-            SimpleQueryMessage::Row(format_row) => {
-                Some((0..format_row.len()).map(|index| format_row.get(index).unwrap_or("")).collect::<Vec<_>>().join("|"))
-            }
+            SimpleQueryMessage::Row(format_row) => Some(
+                (0..format_row.len())
+                    .map(|index| format_row.get(index).unwrap_or(""))
+                    .collect::<Vec<_>>()
+                    .join("|"),
+            ),
             _ => None,
         };
-        client.simple_query(sql).await.unwrap().into_iter().filter_map(format_row).collect::<Vec<_>>().join(";")
+        client
+            .simple_query(sql)
+            .await
+            .unwrap()
+            .into_iter()
+            .filter_map(format_row)
+            .collect::<Vec<_>>()
+            .join(";")
     }
 }
 

@@ -48,7 +48,9 @@ fn config_errors_name_sink_and_key() {
         let error = SinkFixture::new(&text).config().err().unwrap_or_else(|| panic!("{text}")).to_string();
         assert!(error.contains(expected) && !error.contains(SECRET), "{text}: {error}");
     }
-    assert!(SinkFixture::new(&sink_toml("lago", "http://lago.invalid", "allow_plain = true")).config().is_ok());
+    assert!(
+        SinkFixture::new(&sink_toml("lago", "http://lago.invalid", "allow_plain = true")).config().is_ok()
+    );
 }
 
 #[test]
@@ -61,7 +63,8 @@ fn config_examples_in_manual_parse() {
 
 #[tokio::test]
 async fn invalid_secret_fails_run_before_sending() {
-    let ((webhook, fixture), stream) = (start_webhook("").await, FakeUsageStream::new().with_sample_records());
+    let ((webhook, fixture), stream) =
+        (start_webhook("").await, FakeUsageStream::new().with_sample_records());
     let assert_rejected = async |expected: &str| {
         let error = fixture.run(&stream, Some(Duration::ZERO)).await.unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains(SECRET), "{error}");
@@ -87,7 +90,8 @@ async fn invalid_secret_fails_run_before_sending() {
 
 #[tokio::test]
 async fn rejects_locked_mismatched_or_corrupt_state_file() {
-    let ((webhook, fixture), stream) = (start_webhook("").await, FakeUsageStream::new().with_sample_records());
+    let ((webhook, fixture), stream) =
+        (start_webhook("").await, FakeUsageStream::new().with_sample_records());
     let assert_rejected = async |stream: &FakeUsageStream, expected: &str| {
         let error = fixture.run(stream, Some(Duration::ZERO)).await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
@@ -100,8 +104,10 @@ async fn rejects_locked_mismatched_or_corrupt_state_file() {
     let mut other_cluster_stream = FakeUsageStream::new().with_sample_records();
     other_cluster_stream.cluster = "0ther".into();
     assert_rejected(&other_cluster_stream, "connected to cluster 0ther").await;
-    fixture
-        .write_file("sinks.toml", &sink_toml("lago", &webhook.url, "").replace("name = 'lago'", "name = 'webhook'"));
+    fixture.write_file(
+        "sinks.toml",
+        &sink_toml("lago", &webhook.url, "").replace("name = 'lago'", "name = 'webhook'"),
+    );
     assert_rejected(&stream, "was previously of kind webhook").await;
     fixture.write_file("sinks.state", "{\"version\": 2, \"sinks\": {}}");
     assert_rejected(&stream, "a newer release").await;

@@ -31,7 +31,9 @@ pub fn encode_webhook_secret(key: &[u8]) -> String {
 /// Returns the configuration of a sink that is named after its kind.
 pub fn sink_toml(kind: &str, url: &str, extra_toml: &str) -> String {
     let secret = if kind == "webhook" { "signing" } else { "key" };
-    format!("[[sink]]\nname = '{kind}'\nkind = '{kind}'\nurl = '{url}'\nsecret_file = '{secret}'\n{extra_toml}\n")
+    format!(
+        "[[sink]]\nname = '{kind}'\nkind = '{kind}'\nurl = '{url}'\nsecret_file = '{secret}'\n{extra_toml}\n"
+    )
 }
 
 impl SinkFixture {
@@ -60,7 +62,11 @@ impl SinkFixture {
     }
 
     /// Runs the sinks and returns those that failed, each with its error.
-    pub async fn run(&self, stream: &FakeUsageStream, run_once_timeout: Option<Duration>) -> Result<Vec<String>, SinkError> {
+    pub async fn run(
+        &self,
+        stream: &FakeUsageStream,
+        run_once_timeout: Option<Duration>,
+    ) -> Result<Vec<String>, SinkError> {
         let [poll_interval, initial_backoff, max_backoff] = [5, 2, 20].map(Duration::from_millis);
         let options = RunOptions { run_once_timeout, poll_interval, initial_backoff, max_backoff };
         let listener = |_: &str, event| self.sink_events.borrow_mut().push(event);

@@ -247,8 +247,9 @@ pub fn handle_lago(state: &mut MockState, request: &MockRequest) -> MockResponse
         return reject(json!({ "events": ["too_many_events"] }));
     }
     for (index, event) in events.iter().enumerate() {
-        let is_complete =
-            ["transaction_id", "external_subscription_id", "code"].iter().all(|key| is_non_empty_string(&event[key]));
+        let is_complete = ["transaction_id", "external_subscription_id", "code"]
+            .iter()
+            .all(|key| is_non_empty_string(&event[key]));
         if !is_complete || event["timestamp"].as_u64().is_none_or(|time| time >= SystemClock.now().0 / 100) {
             return reject(json!({ index.to_string(): { "timestamp": ["invalid_format"] } }));
         }

@@ -31,18 +31,25 @@ async fn start_services() -> [(&'static str, MockService, &'static str, (&'stati
 #[tokio::test]
 async fn services_count_resent_usage_once() {
     for (kind, service, value_pointer, (customer_field, customer)) in start_services().await {
-        let (fixture, stream) =
-            (SinkFixture::new(&sink_toml(kind, &service.url, "")), FakeUsageStream::new().with_sample_records());
+        let (fixture, stream) = (
+            SinkFixture::new(&sink_toml(kind, &service.url, "")),
+            FakeUsageStream::new().with_sample_records(),
+        );
         service.state().lose_next_response = true;
         fixture.run_once(&stream).await;
         let status = fixture.status();
         assert_eq!((status.sent, status.passed_over, status.set_aside), (4, 2, 0), "{kind}");
         fixture.delete_state();
         fixture.run_once(&stream).await;
-        assert_eq!((service.accepted_count(), service.sum_field(value_pointer), fixture.status().set_aside), (4, 1527, 0), "{kind}");
+        assert_eq!(
+            (service.accepted_count(), service.sum_field(value_pointer), fixture.status().set_aside),
+            (4, 1527, 0),
+            "{kind}"
+        );
         let state = service.state();
         assert!(
-            state.duplicate_count > 4 && state.accepted_events.values().all(|event| event[customer_field] == customer),
+            state.duplicate_count > 4
+                && state.accepted_events.values().all(|event| event[customer_field] == customer),
             "{kind}"
         );
     }
@@ -178,7 +185,8 @@ async fn check_detects_openmeter_without_deduplication() {
 #[tokio::test]
 async fn usage_is_sent_once_its_tenant_joins_an_organisation_that_day() {
     for (kind, service, value_pointer, _) in start_services().await {
-        let (fixture, stream) = (SinkFixture::new(&sink_toml(kind, &service.url, "")), FakeUsageStream::new());
+        let (fixture, stream) =
+            (SinkFixture::new(&sink_toml(kind, &service.url, "")), FakeUsageStream::new());
         stream.add_window(US, 0, &[(UNASSIGNED_TENANT, 40)]);
         fixture.run_once(&stream).await;
         stream.add_window(US, 1, &[(UNASSIGNED_TENANT, 2), (SHOP_TENANT, 500)]);
@@ -187,7 +195,8 @@ async fn usage_is_sent_once_its_tenant_joins_an_organisation_that_day() {
                 wait_until("the second window is sent", || fixture.status().sent == 1).await;
                 stream.add_tenant_to_organisation();
                 wait_until("the waiting usage is sent", || {
-                    service.accepted_count() == 3 && !fixture.path(&format!("sinks.state.{kind}.unassigned")).exists()
+                    service.accepted_count() == 3
+                        && !fixture.path(&format!("sinks.state.{kind}.unassigned")).exists()
                 })
                 .await;
             })
@@ -210,8 +219,10 @@ async fn old_usage_without_an_organisation_is_not_kept() {
 #[tokio::test]
 async fn stripe_gets_values_in_the_configured_unit() {
     let stripe = MockService::start(mocks::handle_stripe).await;
-    let (fixture, stream) =
-        (SinkFixture::new(&sink_toml("stripe", &stripe.url, "units = { egress = 'GiB' }")), FakeUsageStream::new());
+    let (fixture, stream) = (
+        SinkFixture::new(&sink_toml("stripe", &stripe.url, "units = { egress = 'GiB' }")),
+        FakeUsageStream::new(),
+    );
     for (window, bytes) in (0..).zip([3 << 29, 1, (1 << 50) + 1_100]) {
         stream.add_window(US, window, &[(SHOP_TENANT, bytes)]);
     }

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_sinks::{SinkError, UsageSource, StreamExtent};
+use meridian_sinks::{SinkError, StreamExtent, UsageSource};
 use meridian_types::{Clock as _, Incarnation, Offset, Origin, RegionId, StreamId, SystemClock};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
@@ -49,7 +49,8 @@ impl FakeUsageStream {
             fact_count: Cell::default(),
             report_counts: RefCell::default(),
         };
-        stream.add_fact(Fact::Metering(v1::Metering { since_ms: stream.start_ms, window_ms: USAGE_WINDOW_MS }));
+        stream
+            .add_fact(Fact::Metering(v1::Metering { since_ms: stream.start_ms, window_ms: USAGE_WINDOW_MS }));
         for (id, name) in [(1, "us"), (2, "eu")] {
             stream.add_fact(Fact::Region(v1::RegionFact { id, name: name.into() }));
         }
@@ -85,7 +86,11 @@ impl FakeUsageStream {
         let to_label_map =
             |pairs: &[(&str, &str)]| pairs.iter().map(|&(key, value)| (key.into(), value.into())).collect();
         let tenants = vec![
-            v1::OrganisationTenant { name: "shop".into(), id: SHOP_TENANT, labels: to_label_map(&[("team", "web")]) },
+            v1::OrganisationTenant {
+                name: "shop".into(),
+                id: SHOP_TENANT,
+                labels: to_label_map(&[("team", "web")]),
+            },
             v1::OrganisationTenant { name: "lab".into(), id: LAB_TENANT, labels: to_label_map(&[]) },
         ];
         let acme = v1::Organisation {
@@ -106,15 +111,23 @@ impl FakeUsageStream {
             name: "newcomer".into(),
             id: 2,
             labels: labels.into(),
-            tenants: vec![v1::OrganisationTenant { name: "stray".into(), id: UNASSIGNED_TENANT, ..Default::default() }],
+            tenants: vec![v1::OrganisationTenant {
+                name: "stray".into(),
+                id: UNASSIGNED_TENANT,
+                ..Default::default()
+            }],
             ..Default::default()
         }));
     }
 
     /// Appends a gateway report with each tenant's egress bytes in `window`.
     pub fn report_egress(&self, origin: Origin, window_index: u64, rows: &[(u32, u64)]) {
-        let report_number =
-            *self.report_counts.borrow_mut().entry(origin).and_modify(|report_number| *report_number += 1).or_insert(1);
+        let report_number = *self
+            .report_counts
+            .borrow_mut()
+            .entry(origin)
+            .and_modify(|report_number| *report_number += 1)
+            .or_insert(1);
         let row = |&(tenant, egress_bytes)| v1::CountedRow { tenant, egress_bytes, ..Default::default() };
         let window_ms = self.start_ms + window_index * USAGE_WINDOW_MS;
         let counts = v1::NodeCounts {

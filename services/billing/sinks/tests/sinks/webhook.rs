@@ -7,21 +7,26 @@ use meridian_tls::{Audience, Authority, ServerTls, Subject, Validity};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::fixture::{SinkFixture, SIGNING_KEY, sink_toml, wait_until, encode_webhook_secret};
+use crate::fixture::{SIGNING_KEY, SinkFixture, encode_webhook_secret, sink_toml, wait_until};
 use crate::mocks::{self, MockService};
-use crate::stream::{CLUSTER_UUID, EU, FakeUsageStream, INJECTION_NAME, LAB_TENANT, SHOP_TENANT, UNASSIGNED_TENANT, US, USAGE_WINDOW_MS};
+use crate::stream::{
+    CLUSTER_UUID, EU, FakeUsageStream, INJECTION_NAME, LAB_TENANT, SHOP_TENANT, UNASSIGNED_TENANT, US,
+    USAGE_WINDOW_MS,
+};
 
 pub const QUANTITY_POINTER: &str = "/data/quantity";
 
 pub async fn start_webhook(extra_toml: &str) -> (MockService, SinkFixture) {
     let webhook = MockService::start(mocks::handle_webhook).await;
-    let fixture = SinkFixture::new(&sink_toml("webhook", &format!("{}/in?token=of-the-url", webhook.url), extra_toml));
+    let fixture =
+        SinkFixture::new(&sink_toml("webhook", &format!("{}/in?token=of-the-url", webhook.url), extra_toml));
     (webhook, fixture)
 }
 
 #[tokio::test]
 async fn delivers_signed_windows_adjustments_and_invoices() {
-    let ((webhook, fixture), stream) = (start_webhook("").await, FakeUsageStream::new().with_sample_records());
+    let ((webhook, fixture), stream) =
+        (start_webhook("").await, FakeUsageStream::new().with_sample_records());
     stream.report_egress(US, 1, &[(SHOP_TENANT, 99)]);
     fixture.run_once(&stream).await;
     let accepted = webhook.state().accepted_events.clone();
@@ -47,13 +52,18 @@ async fn delivers_signed_windows_adjustments_and_invoices() {
         [INJECTION_NAME, "12345678901234567890.12"]
     );
     assert_eq!(data_of("meridian.credit_note.sealed")["total"], "-0.10");
-    assert_eq!((accepted.len(), webhook.sum_field(QUANTITY_POINTER)), (7, 1528), "nothing of the open window");
+    assert_eq!(
+        (accepted.len(), webhook.sum_field(QUANTITY_POINTER)),
+        (7, 1528),
+        "nothing of the open window"
+    );
 
     fixture.run_once(&stream).await;
     assert_eq!(webhook.state().request_count, 7, "a second run has nothing to send");
-    let status = meridian_sinks::read_statuses(&fixture.config().unwrap(), Some(&stream.extent().await.unwrap()))
-        .unwrap()
-        .remove(0);
+    let status =
+        meridian_sinks::read_statuses(&fixture.config().unwrap(), Some(&stream.extent().await.unwrap()))
+            .unwrap()
+            .remove(0);
     assert_eq!((status.sent, status.frames_behind), (7, Some(0)));
     assert_eq!(status.through, Some(meridian_types::Timestamp(stream.start_ms + USAGE_WINDOW_MS)));
     fixture.delete_state();
@@ -69,8 +79,9 @@ async fn delivers_signed_windows_adjustments_and_invoices() {
 async fn day_long_outage_blocks_no_other_sink_and_loses_nothing() {
     let (webhook, openmeter) =
         (MockService::start(mocks::handle_webhook).await, MockService::start(mocks::handle_openmeter).await);
-    let fixture =
-        SinkFixture::new(&(sink_toml("webhook", &webhook.url, "") + &sink_toml("openmeter", &openmeter.url, "")));
+    let fixture = SinkFixture::new(
+        &(sink_toml("webhook", &webhook.url, "") + &sink_toml("openmeter", &openmeter.url, "")),
+    );
     let stream = FakeUsageStream::new();
     // The webhook goes down after one record, so in the middle of a usage frame that yields two.
     webhook.state().outage_after_events = Some(1);
@@ -107,13 +118,15 @@ async fn sink_survives_cluster_outage_and_waits_for_tenant_name() {
         .await;
         stream.add_tenant(14, "new");
         wait_until("delivery resumes", || {
-            fixture.sink_events.borrow().last() == Some(&SinkEvent::Recovered) && webhook.accepted_count() == 1
+            fixture.sink_events.borrow().last() == Some(&SinkEvent::Recovered)
+                && webhook.accepted_count() == 1
         })
         .await;
     };
     fixture.run_during(&stream, scenario).await;
     assert!(
-        webhook.state()
+        webhook
+            .state()
             .accepted_events
             .values()
             .all(|event| event["subject"] == "new" && event["data"]["organisation"].is_null())
@@ -125,11 +138,14 @@ async fn backoff_grows_and_honours_retry_after() {
     let in_ten_minutes = jiff::Timestamp::now() + Duration::from_secs(600);
     let date =
         jiff::fmt::rfc2822::DateTimePrinter::new().timestamp_to_rfc9110_string(&in_ten_minutes).unwrap();
-    for (retry_after, expected_secs) in [("120", 120..121), (&date, 400..601), ("18446744073709551615", 3600..3601)]
+    for (retry_after, expected_secs) in
+        [("120", 120..121), (&date, 400..601), ("18446744073709551615", 3600..3601)]
     {
-        let ((webhook, fixture), stream) = (start_webhook("").await, FakeUsageStream::new().with_sample_records());
+        let ((webhook, fixture), stream) =
+            (start_webhook("").await, FakeUsageStream::new().with_sample_records());
         let responses = [(500, ""), (404, "soon"), (301, ""), (410, ""), (408, "-1"), (429, retry_after)];
-        webhook.state().scripted_responses = responses.map(|(status, after)| (status, after.to_owned())).into();
+        webhook.state().scripted_responses =
+            responses.map(|(status, after)| (status, after.to_owned())).into();
         fixture.run_during(&stream, wait_until("six failures", || fixture.failure_count() == 6)).await;
         let delay = |event: &SinkEvent| {
             if let SinkEvent::Failed { retry_in, .. } = event { *retry_in } else { panic!("{event:?}") }
@@ -168,14 +184,18 @@ async fn rejected_records_are_set_aside_and_retried_by_next_run() {
         std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + "{\"id\":\"5f").unwrap();
         webhook.state().rejected_text = None;
         fixture.run_once(&stream).await;
-        assert_eq!((webhook.sum_field(QUANTITY_POINTER), fixture.status().set_aside, file.exists()), (221, 0, false));
+        assert_eq!(
+            (webhook.sum_field(QUANTITY_POINTER), fixture.status().set_aside, file.exists()),
+            (221, 0, false)
+        );
         assert_eq!(webhook.state().duplicate_count, 0);
     }
 }
 
 #[tokio::test]
 async fn rotates_signing_key_during_run() {
-    let ((webhook, fixture), stream) = (start_webhook("").await, FakeUsageStream::new().with_sample_records());
+    let ((webhook, fixture), stream) =
+        (start_webhook("").await, FakeUsageStream::new().with_sample_records());
     let old_secret = encode_webhook_secret(&[b'o'; 32]);
     fixture.write_file("signing", &old_secret);
     assert!(fixture.check(&stream).await.unwrap_err().contains("401"));
@@ -190,14 +210,20 @@ async fn rotates_signing_key_during_run() {
 
 #[tokio::test]
 async fn https_needs_a_certificate_that_is_trusted() {
-    let ((webhook, fixture), stream) = (start_webhook("").await, FakeUsageStream::new().with_sample_records());
+    let ((webhook, fixture), stream) =
+        (start_webhook("").await, FakeUsageStream::new().with_sample_records());
     let validity = Validity::lasting(Duration::from_secs(3600));
-    let [authority, other_authority] = ["a.test", "b.test"].map(|domain| Authority::new(domain, validity).unwrap());
+    let [authority, other_authority] =
+        ["a.test", "b.test"].map(|domain| Authority::new(domain, validity).unwrap());
     fixture.write_file("ca.crt", &authority.certificate_and_key().certificate);
     fixture.write_file("other.crt", &other_authority.certificate_and_key().certificate);
     let server_certificate = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
-    let tls = ServerTls::read(Audience::Operators, server_certificate.write(fixture.dir.path(), "hook").unwrap(), false)
-        .unwrap();
+    let tls = ServerTls::read(
+        Audience::Operators,
+        server_certificate.write(fixture.dir.path(), "hook").unwrap(),
+        false,
+    )
+    .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (url, backend) = (format!("https://{}", listener.local_addr().unwrap()), webhook.address);
     tokio::spawn(async move {

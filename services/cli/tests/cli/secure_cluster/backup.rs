@@ -169,8 +169,13 @@ fn incremental_backup_verifies_and_restores() {
 
     // `--missing-only` skips existing streams and restores the rest.
     user.run_ok(&format!("stream delete carts --tenant shop --yes {us}"));
-    let missing_only_summary = parse_json(&user.run_ok(&format!("backup restore backups --missing-only --json {us}")));
-    assert_eq!((&missing_only_summary["streams"], &missing_only_summary["published"]), (&1.into(), &20.into()), "{missing_only_summary}");
+    let missing_only_summary =
+        parse_json(&user.run_ok(&format!("backup restore backups --missing-only --json {us}")));
+    assert_eq!(
+        (&missing_only_summary["streams"], &missing_only_summary["published"]),
+        (&1.into(), &20.into()),
+        "{missing_only_summary}"
+    );
     assert_eq!(missing_only_summary["passed_by"][0]["stream"], "default/orders");
 
     // A stream that was emptied by mistake is filled again.
@@ -205,8 +210,9 @@ fn incremental_backup_verifies_and_restores() {
 
     // Pruning deletes old backups and, after a full backup, their data too.
     user.run_ok(&format!("stream delete again --yes {us}"));
-    let prune =
-        |options: &str| parse_json(&user.run_ok(&format!("backup prune backups --keep-last 1 --json {options}")));
+    let prune = |options: &str| {
+        parse_json(&user.run_ok(&format!("backup prune backups --keep-last 1 --json {options}")))
+    };
     let plan = prune("--dry-run");
     assert_eq!((&plan["backups"][0]["kept"], &plan["bytes"]), (&false.into(), &0.into()), "{plan}");
     let full_backup = parse_json(&user.run_ok(&format!("backup create backups --full --json {us}")));
@@ -249,7 +255,8 @@ fn restores_large_event_after_size_limit_is_lowered() {
     let us = format!("--cluster {} --region us", dir.join("cluster.json").display());
     user.run_ok(&format!("stream create big --partitions 1 --label {LABEL}=5242880 {us}"));
     let large_value = "x".repeat(3_000_000);
-    std::fs::write(user.0.path().join("big.txt"), format!("a\n{large_value}\nb\n{large_value}\nc\n")).unwrap();
+    std::fs::write(user.0.path().join("big.txt"), format!("a\n{large_value}\nb\n{large_value}\nc\n"))
+        .unwrap();
     user.run_ok(&format!("publish big --text --file big.txt {us}"));
     let original_events = read_events(&user, "big", &us);
 
@@ -260,9 +267,13 @@ fn restores_large_event_after_size_limit_is_lowered() {
         let restored =
             parse_json(&user.run_ok(&format!("backup restore backups --stream big --as {name} --json {us}")));
         assert_eq!(restored["published"], 5, "{restored}");
-        assert!(read_events(&user, name, &us).values().eq(original_events.values()), "{name} has other events");
-        let labels =
-            |stream: &str| parse_json(&user.run_ok(&format!("stream get {stream} --json {us}")))["labels"].clone();
+        assert!(
+            read_events(&user, name, &us).values().eq(original_events.values()),
+            "{name} has other events"
+        );
+        let labels = |stream: &str| {
+            parse_json(&user.run_ok(&format!("stream get {stream} --json {us}")))["labels"].clone()
+        };
         assert_eq!(labels(name), labels("big"));
     }
     dev.stop();

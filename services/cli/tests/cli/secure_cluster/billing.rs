@@ -146,13 +146,19 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     operator.assert_exit("invoice seal acme --month this", 3, "MONTH_OPEN");
     let seal = "invoice seal acme --month this --early";
     let sealed_invoice = &operator.run_json(seal)["sealed"][0];
-    assert_eq!([&sealed_invoice["number"], &sealed_invoice["total"]], [&json!("INV-000001"), &draft["total"]]);
+    assert_eq!(
+        [&sealed_invoice["number"], &sealed_invoice["total"]],
+        [&json!("INV-000001"), &draft["total"]]
+    );
     assert_eq!(operator.run_json(seal)["sealed_before"], json!(["INV-000001"]));
 
     // Events published after sealing do not affect the replay.
     publish(&operator.user, "orders", 300..310, &BillingFixture::with_cluster("--tenant shop --region eu"));
     let replay_result = operator.run_json("invoice replay INV-000001");
-    assert_eq!([&replay_result["same"], &replay_result["replayed_digest"]], [&json!(true), &sealed_invoice["digest"]]);
+    assert_eq!(
+        [&replay_result["same"], &replay_result["replayed_digest"]],
+        [&json!(true), &sealed_invoice["digest"]]
+    );
     assert_eq!(operator.run_json("invoice replay INV-000001 --region eu")["same"], true);
     let explanation = operator.run_json("invoice explain inv-1 1 --limit 10000");
     let frames = explanation["frames"].as_array().unwrap();
@@ -191,7 +197,8 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     assert_eq!(operator.run_ok("invoice list acme --json").lines().count(), 2);
     assert_eq!(operator.run_json("billing reconcile")["alarms"], 0);
 
-    std::fs::write(operator.user.0.path().join("dearer.toml"), RATE_CARD_TOML.replace("0.01", "0.02")).unwrap();
+    std::fs::write(operator.user.0.path().join("dearer.toml"), RATE_CARD_TOML.replace("0.01", "0.02"))
+        .unwrap();
     operator.assert_exit("rate-card apply list dearer.toml", 3, "MONTH_SEALED");
     assert!(operator.run_ok("audit").contains("SealInvoices"));
 
@@ -205,7 +212,10 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     };
     assert_eq!(parse_json(&from_backup("invoice", "INV-000001 --json")), invoice);
     assert_eq!(from_backup("invoices", "--json").lines().count(), 2);
-    assert_eq!(parse_digits(&parse_json(&from_backup("usage", "--tenant lab --json"))["rows"][0]["ingress"]), lab);
+    assert_eq!(
+        parse_digits(&parse_json(&from_backup("usage", "--tenant lab --json"))["rows"][0]["ingress"]),
+        lab
+    );
     let new_operator = BillingFixture::start();
     new_operator.assert_exit(&format!("backup restore {backups} --region us"), 0, "INV-000002 and CN-000002");
     new_operator.assert_exit(
@@ -283,8 +293,11 @@ fn billing_settings_are_updated_exported_and_restored() {
 #[test]
 fn a_rate_card_is_checked_without_a_cluster() {
     let user = TestUser(TempDir::new().unwrap());
-    std::fs::write(user.0.path().join("list.toml"), format!("\u{feff}{}", RATE_CARD_TOML.replace('\n', "\r\n")))
-        .unwrap();
+    std::fs::write(
+        user.0.path().join("list.toml"),
+        format!("\u{feff}{}", RATE_CARD_TOML.replace('\n', "\r\n")),
+    )
+    .unwrap();
     std::fs::write(user.0.path().join("bad.toml"), RATE_CARD_TOML.replace("currency = \"EUR\"", "")).unwrap();
     assert_eq!(user.run_ok("rate-card check list.toml"), "list.toml: valid rate card in EUR\n");
     let output = user.run("rate-card check bad.toml nowhere.toml list.toml");

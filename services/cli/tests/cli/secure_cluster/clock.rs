@@ -13,7 +13,8 @@ const START_UNIX_SECS: i64 = 1_781_524_800;
 const MARKER_FILE_NAME: &str = "fake-clock";
 
 /// Seconds from the machine's clock to the fake one.
-static CLOCK_OFFSET_SECS: LazyLock<i64> = LazyLock::new(|| START_UNIX_SECS - (read_shifted_time_ms(0) / 1000).cast_signed());
+static CLOCK_OFFSET_SECS: LazyLock<i64> =
+    LazyLock::new(|| START_UNIX_SECS - (read_shifted_time_ms(0) / 1000).cast_signed());
 
 /// A user whose commands, including `meridian dev`, run on the fake clock.
 pub(super) fn mid_month_user() -> TestUser {

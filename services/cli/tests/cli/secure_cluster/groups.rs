@@ -31,7 +31,10 @@ impl MemberProcess {
         let complete_lines = text.rsplit_once('\n').map_or("", |(complete_lines, _)| complete_lines);
         let event = |line: &str| {
             let row = parse_json(line);
-            (parse_json(row["value"].as_str().unwrap())["n"].as_u64().unwrap(), row["may_be_repeated"] == true)
+            (
+                parse_json(row["value"].as_str().unwrap())["n"].as_u64().unwrap(),
+                row["may_be_repeated"] == true,
+            )
         };
         complete_lines.lines().map(event).collect()
     }
@@ -100,14 +103,25 @@ fn two_members_share_stream_and_group_can_be_reset() {
     let in_use_error = user.run_err(&format!("group reset orders billing --to start {us}"));
     assert!(in_use_error.contains("GROUP_IN_USE"), "{in_use_error}");
     publish(&user, 100..300, &us);
-    wait_until("both handle all that comes", || first_member.events().len() + second_member.events().len() >= 300);
+    wait_until("both handle all that comes", || {
+        first_member.events().len() + second_member.events().len() >= 300
+    });
     let (first_member, second_member) = (first_member.stop(), second_member.stop());
-    assert!(first_member.len() > 100 && !second_member.is_empty(), "{} and {}", first_member.len(), second_member.len());
+    assert!(
+        first_member.len() > 100 && !second_member.is_empty(),
+        "{} and {}",
+        first_member.len(),
+        second_member.len()
+    );
     let all_events: Vec<(u64, bool)> = first_member.into_iter().chain(second_member).collect();
     let unique_events: BTreeSet<u64> = all_events.iter().map(|(n, _)| *n).collect();
     assert_eq!(unique_events, (0..300).collect::<BTreeSet<u64>>(), "none is left out");
     let flagged_repeats = all_events.iter().filter(|(_, may_be_repeated)| *may_be_repeated).count();
-    assert!(all_events.len() - unique_events.len() <= flagged_repeats, "{} came twice, {flagged_repeats} say so", all_events.len() - unique_events.len());
+    assert!(
+        all_events.len() - unique_events.len() <= flagged_repeats,
+        "{} came twice, {flagged_repeats} say so",
+        all_events.len() - unique_events.len()
+    );
     wait_until("they committed before they left", || lag_events() == 0);
 
     let plan = group("reset orders billing --to start --dry-run");
@@ -120,7 +134,11 @@ fn two_members_share_stream_and_group_can_be_reset() {
     wait_until("Prometheus hears of it", || metrics().contains(lag));
     let batch_command = format!("consume orders --group billing --until-caught-up {us}");
     assert_eq!(user.run_ok(&batch_command).lines().count(), 300, "the member handles all events and exits");
-    assert_eq!((lag_events(), user.run_ok(&batch_command).as_str()), (0, ""), "the member committed its position");
+    assert_eq!(
+        (lag_events(), user.run_ok(&batch_command).as_str()),
+        (0, ""),
+        "the member committed its position"
+    );
     group("reset orders billing --to start");
     assert_eq!(parse_json(&group("reset orders billing --to end --json"))["skipped"], 300);
 

@@ -77,13 +77,18 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     user.run_ok(&format!("stream update orders --partitions 3 {us}"));
     publish(&user, 130..200, us);
     wait_until("the first ends", || first_import.try_wait().unwrap().is_some());
-    assert!(String::from_utf8(first_import.wait_with_output().unwrap().stderr).unwrap().contains("taken over"));
+    assert!(
+        String::from_utf8(first_import.wait_with_output().unwrap().stderr).unwrap().contains("taken over")
+    );
     wait_until("the second has all", || contents("second").contains("\"copied\":150"));
     drop(second_import);
     publish(&user, 200..220, us);
     let last_json = |printed: String| parse_json(printed.lines().last().unwrap());
     let final_status = last_json(user.run_ok(&format!("{import} --until-caught-up --global-groups bill.*")));
-    assert_eq!(parse_json(&user.run_ok(&format!("group describe copy billing --json {us}")))["scope"], "global");
+    assert_eq!(
+        parse_json(&user.run_ok(&format!("group describe copy billing --json {us}")))["scope"],
+        "global"
+    );
     assert_eq!(
         (&final_status["copied"], &final_status["groups"][0]["state"]),
         (&170.into(), &"ready".into()),
@@ -114,7 +119,9 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
 
     let repeat_output =
         user.run(&format!("{kafka} --command-config good --topic orders --rename orders=other --dry-run"));
-    assert!(String::from_utf8(repeat_output.stderr).unwrap().contains("was already imported into stream copy"));
+    assert!(
+        String::from_utf8(repeat_output.stderr).unwrap().contains("was already imported into stream copy")
+    );
 
     // An idle import still ends when its stream is deleted.
     let mut idle_import =
@@ -122,12 +129,15 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     wait_until("it has caught up", || contents("idle").contains("publishers_can_switch"));
     user.run_ok(&format!("stream delete copy --yes {us}"));
     wait_until("it ends", || idle_import.try_wait().unwrap().is_some());
-    assert!(String::from_utf8(idle_import.wait_with_output().unwrap().stderr).unwrap().contains("was deleted"));
+    assert!(
+        String::from_utf8(idle_import.wait_with_output().unwrap().stderr).unwrap().contains("was deleted")
+    );
 
     // The import reports events that the source deleted before they were copied, even if the partition was empty at
     // the previous import.
     user.run_ok(&format!("stream create late {us}"));
-    let late_import_command = format!("{kafka} --command-config good --topic late --rename late=later --until-caught-up");
+    let late_import_command =
+        format!("{kafka} --command-config good --topic late --rename late=later --until-caught-up");
     user.run_ok(&late_import_command);
     user.run_ok(&format!("publish late --file events.ndjson --key-field key {us}"));
     user.run_ok(&format!("stream trim late --before now --yes {us}"));

@@ -125,7 +125,10 @@ fn backup_round_trips_through_object_store() {
         let count = range.len();
         publish(&user, "orders", range, &target);
         let backup_summary = parse_json(&run("writer", &create).unwrap());
-        assert_eq!((&backup_summary["backup"], &backup_summary["new_events"]), (&number.into(), &count.into()));
+        assert_eq!(
+            (&backup_summary["backup"], &backup_summary["new_events"]),
+            (&number.into(), &count.into())
+        );
     }
     let verify_report = parse_json(
         &run("reader", &format!("backup verify s3://backups/a/b --json --against-cluster {target}")).unwrap(),

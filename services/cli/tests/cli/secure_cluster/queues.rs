@@ -41,7 +41,8 @@ fn two_workers_share_queue_and_dead_letter_is_redriven() {
         "what is not named stays"
     );
     let events = user.run_ok(&format!("consume orders --with-metadata --until-latest {us}"));
-    let poison_event = events.lines().map(parse_json).find(|row| parse_json(row["value"].as_str().unwrap())["n"] == 77);
+    let poison_event =
+        events.lines().map(parse_json).find(|row| parse_json(row["value"].as_str().unwrap())["n"] == 77);
     let poison_event = poison_event.unwrap();
     let position = format!("{}/us/{}", poison_event["partition"], poison_event["offset"]);
     let explain = || queue(&format!("why orders mails {position}"));
@@ -57,7 +58,8 @@ fn two_workers_share_queue_and_dead_letter_is_redriven() {
 
     std::fs::write(user.0.path().join("handle.sh"), HANDLER_SCRIPT).unwrap();
     let work = format!("queue work orders mails --with-metadata {us} -- sh handle.sh");
-    let (first_worker, second_worker) = (MemberProcess::start(&user, "one", &work), MemberProcess::start(&user, "two", &work));
+    let (first_worker, second_worker) =
+        (MemberProcess::start(&user, "one", &work), MemberProcess::start(&user, "two", &work));
     wait_until("each has an event", || describe()["queue"]["leased"] == 2);
     std::fs::write(user.0.path().join("go"), "").unwrap();
     wait_until("all are done but one", || handled_event_numbers([&first_worker, &second_worker]).len() >= 99);
@@ -78,7 +80,10 @@ fn two_workers_share_queue_and_dead_letter_is_redriven() {
     assert_eq!(parse_json(&queue("redrive orders mails --json"))["redriven"], 1);
     wait_until("it is done at last", || handled_event_numbers([&first_worker, &second_worker]).contains(&77));
     wait_until("and the queue knows it", || explain() == "completed: it will not be delivered again\n");
-    assert!(!first_worker.stop().is_empty() && !second_worker.stop().is_empty(), "both workers processed events");
+    assert!(
+        !first_worker.stop().is_empty() && !second_worker.stop().is_empty(),
+        "both workers processed events"
+    );
     assert_eq!(describe()["lag"]["events"], 0);
 
     let rows = parse_json(&user.run_ok(&format!("group list orders --json {us}")));

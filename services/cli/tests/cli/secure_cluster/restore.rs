@@ -38,13 +38,17 @@ fn restores_latest_values_across_regions_and_added_partitions() {
     publish_keys(&user, 5..20, "\"new\"", EU_TARGET_ARGS);
     publish_keys(&user, 25..40, "\"new\"", US_TARGET_ARGS);
     let latest_by_key = |stream: &str| {
-        let events =
-            user.run_ok(&format!("consume {stream} --latest-by-key --with-metadata --until-latest {US_TARGET_ARGS}"));
+        let events = user.run_ok(&format!(
+            "consume {stream} --latest-by-key --with-metadata --until-latest {US_TARGET_ARGS}"
+        ));
         let entry = |event: Value| (event["key"].to_string(), event["value"].clone());
         events.lines().map(parse_json).map(entry).collect::<BTreeMap<_, _>>()
     };
     let original_values = latest_by_key("orders");
-    assert!(original_values.len() == 30 && original_values.values().all(|value| value == "new"), "{original_values:?}");
+    assert!(
+        original_values.len() == 30 && original_values.values().all(|value| value == "new"),
+        "{original_values:?}"
+    );
     user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
     user.run_ok(&format!("backup restore backups --stream orders --as again {US_TARGET_ARGS}"));
     assert_eq!(latest_by_key("again"), original_values);
@@ -79,15 +83,18 @@ fn groups_and_queues_of_all_regions_continue_where_they_were() {
     let consume_count = |stream: &str, group: &str, target: &str| {
         user.run_ok(&format!("consume {stream} --group {group} --until-caught-up {target}")).lines().count()
     };
-    let describe =
-        |kind: &str, name: &str| parse_json(&user.run_ok(&format!("{kind} describe again {name} --json {US_TARGET_ARGS}")));
+    let describe = |kind: &str, name: &str| {
+        parse_json(&user.run_ok(&format!("{kind} describe again {name} --json {US_TARGET_ARGS}")))
+    };
     let work = |stream: &str, limit: u32, script: &str| {
         std::fs::write(user.0.path().join("handle.sh"), script).unwrap();
         user.run_ok(&format!("queue work {stream} mails --limit {limit} {US_TARGET_ARGS} -- sh handle.sh"))
     };
     user.run_ok(&format!("stream create orders --partitions 1 {US_TARGET_ARGS}"));
     user.run_ok(&format!("group create orders billing --scope global {US_TARGET_ARGS}"));
-    user.run_ok(&format!("queue create orders mails --ordered-by-key --max-tries 7 --retry-after 10m {US_TARGET_ARGS}"));
+    user.run_ok(&format!(
+        "queue create orders mails --ordered-by-key --max-tries 7 --retry-after 10m {US_TARGET_ARGS}"
+    ));
     publish_keys(&user, 0..1, "\"retry\"", US_TARGET_ARGS);
     publish_keys(&user, 1..2, "\"reject\"", EU_TARGET_ARGS);
     assert_eq!(consume_count("orders", "local", EU_TARGET_ARGS), 2);
@@ -100,12 +107,22 @@ fn groups_and_queues_of_all_regions_continue_where_they_were() {
     user.run_ok(&format!("consume orders.mails.dead --limit 1 {US_TARGET_ARGS}"));
     publish_keys(&user, 6..9, "\"later\"", US_TARGET_ARGS);
 
-    assert_eq!(parse_json(&user.run_ok(&format!("backup create backups --json {US_TARGET_ARGS}")))["groups"], 3);
+    assert_eq!(
+        parse_json(&user.run_ok(&format!("backup create backups --json {US_TARGET_ARGS}")))["groups"],
+        3
+    );
     let restore = format!("backup restore backups --stream orders --as again --json {US_TARGET_ARGS}");
     let restore_summary = parse_json(&user.run_ok(&restore));
-    assert_eq!((&restore_summary["groups"], &restore_summary["repeated"]), (&3.into(), &parse_json("{}")), "{restore_summary}");
+    assert_eq!(
+        (&restore_summary["groups"], &restore_summary["repeated"]),
+        (&3.into(), &parse_json("{}")),
+        "{restore_summary}"
+    );
     assert_eq!(describe("group", "billing")["scope"], "global");
-    assert_eq!([consume_count("again", "billing", US_TARGET_ARGS), consume_count("again", "local", EU_TARGET_ARGS)], [3, 7]);
+    assert_eq!(
+        [consume_count("again", "billing", US_TARGET_ARGS), consume_count("again", "local", EU_TARGET_ARGS)],
+        [3, 7]
+    );
     assert_eq!(parse_json(&user.run_ok(&restore))["groups"], 0, "a second run leaves them where they are");
 
     let queue = describe("queue", "mails")["queue"].clone();
@@ -116,7 +133,10 @@ fn groups_and_queues_of_all_regions_continue_where_they_were() {
     assert_eq!((&queue["delayed"], &queue["dead"]), (&1.into(), &1.into()), "{queue}");
     assert_eq!(work("again", 3, "cat").matches("later").count(), 3);
     user.run_ok(&format!("consume again.mails.dead --limit 1 {US_TARGET_ARGS}"));
-    assert_eq!(parse_json(&user.run_ok(&format!("queue redrive again mails --json {US_TARGET_ARGS}")))["redriven"], 1);
+    assert_eq!(
+        parse_json(&user.run_ok(&format!("queue redrive again mails --json {US_TARGET_ARGS}")))["redriven"],
+        1
+    );
     assert!(work("again", 1, "cat").contains("reject"));
 }
 
@@ -163,7 +183,8 @@ fn deletion_protection_of_groups_and_queues_is_restored() {
     user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
     user.run_ok(&format!("backup restore backups --stream orders --as again {US_TARGET_ARGS}"));
     for (kind, name) in kinds {
-        let description = parse_json(&user.run_ok(&format!("{kind} describe again {name} --json {US_TARGET_ARGS}")));
+        let description =
+            parse_json(&user.run_ok(&format!("{kind} describe again {name} --json {US_TARGET_ARGS}")));
         assert_eq!(description["deletion_protection"], true);
         let error = user.run_err(&format!("{kind} delete again {name} {US_TARGET_ARGS}"));
         assert!(error.contains(&format!("{kind} update again {name}")), "{error}");

@@ -27,7 +27,9 @@ fn handle_request(mut stream: &TcpStream, webhook: &Mutex<WebhookState>) {
     let mut reader = BufReader::new(stream);
     let header_lines: Vec<String> =
         reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
-    let Some(length) = header_lines.iter().find_map(|line| line.strip_prefix("content-length: ")) else { return };
+    let Some(length) = header_lines.iter().find_map(|line| line.strip_prefix("content-length: ")) else {
+        return;
+    };
     let mut body = vec![0; length.parse().unwrap()];
     reader.read_exact(&mut body).unwrap();
     let mut webhook = webhook.lock();
@@ -58,7 +60,9 @@ fn webhook_receives_usage_and_invoice() {
         listener.incoming().flatten().for_each(|stream| handle_request(&stream, &server_state))
     });
     let secret = format!("whsec_{}", "a".repeat(32));
-    for (name, text) in [("sinks.toml", sinks.as_str()), ("erp.secret", &secret), ("list.toml", RATE_CARD_TOML)] {
+    for (name, text) in
+        [("sinks.toml", sinks.as_str()), ("erp.secret", &secret), ("list.toml", RATE_CARD_TOML)]
+    {
         meridian_files::replace(&user.0.path().join(name), text.as_bytes(), ReadAccess::Owner).unwrap();
     }
     assert!(user.run_err(&with_cluster("sink check --config sinks.toml")).contains("meridian billing start"));
@@ -114,10 +118,18 @@ fn webhook_receives_usage_and_invoice() {
     let status = parse_json(&user.run_ok(&sink("status --json")));
 
     let webhook = webhook.lock();
-    let ingress = webhook.events.values().map(|event| &event["data"]).filter(|data| data["meter"] == "ingress");
-    let ingress_bytes: i64 = ingress.map(|data| data["quantity"].as_str().unwrap().parse::<i64>().unwrap()).sum();
+    let ingress =
+        webhook.events.values().map(|event| &event["data"]).filter(|data| data["meter"] == "ingress");
+    let ingress_bytes: i64 =
+        ingress.map(|data| data["quantity"].as_str().unwrap().parse::<i64>().unwrap()).sum();
     let shop = usage["rows"].as_array().unwrap().iter().find(|row| row["tenant"] == "shop").unwrap();
-    assert!(ingress_bytes > 0 && shop["ingress"].as_str() == Some(&ingress_bytes.to_string()), "{ingress_bytes}: {usage}");
-    assert_eq!((webhook.duplicates, &status["sinks"][0]["sent"]), (0, &Value::from(webhook.events.len() - 1)));
+    assert!(
+        ingress_bytes > 0 && shop["ingress"].as_str() == Some(&ingress_bytes.to_string()),
+        "{ingress_bytes}: {usage}"
+    );
+    assert_eq!(
+        (webhook.duplicates, &status["sinks"][0]["sent"]),
+        (0, &Value::from(webhook.events.len() - 1))
+    );
     dev.stop();
 }

@@ -50,7 +50,10 @@ fn rejects_invalid_attributes() {
     assert_eq!(error_for_attributes(1 << 5), BatchError::Control);
     assert_eq!(error_for_attributes(1 << 4 | 1 << 5), BatchError::Control);
     for bit in 6..16 {
-        assert_eq!(error_for_attributes((1u16 << bit) as i16), BatchError::UnknownAttributes((1u16 << bit) as i16));
+        assert_eq!(
+            error_for_attributes((1u16 << bit) as i16),
+            BatchError::UnknownAttributes((1u16 << bit) as i16)
+        );
     }
 }
 
@@ -104,7 +107,10 @@ fn rejects_invalid_offsets() {
     assert_eq!(record_fault(&length_prefixed(&[0, 0, 2, 1, 1, 0])), RecordFault::OffsetDelta(1));
     assert_eq!(record_fault(&length_prefixed(&[0, 0, 1, 1, 1, 0])), RecordFault::OffsetDelta(-1));
     let duplicate_delta_batch = raw_batch(0, 2, &[MINIMAL_RECORD, MINIMAL_RECORD].concat());
-    assert_eq!(expect_rejected(&duplicate_delta_batch), BatchError::Record { index: 1, fault: RecordFault::OffsetDelta(0) });
+    assert_eq!(
+        expect_rejected(&duplicate_delta_batch),
+        BatchError::Record { index: 1, fault: RecordFault::OffsetDelta(0) }
+    );
 }
 
 #[test]
@@ -119,7 +125,10 @@ fn validates_producer_fields() {
     };
     for (id, epoch, sequence) in [(5, -1, -1), (5, 0, -1), (5, -1, 0), (-2, -2, -2), (-2, -1, -1), (-2, 0, 0)]
     {
-        assert_eq!(expect_rejected(&batch_with_producer(id, epoch, sequence)), BatchError::Producer { id, epoch, sequence });
+        assert_eq!(
+            expect_rejected(&batch_with_producer(id, epoch, sequence)),
+            BatchError::Producer { id, epoch, sequence }
+        );
     }
     // Without a producer id, any epoch and sequence are accepted, because kafkajs writes epoch 0, and franz-go and
     // sarama write sequences.
@@ -127,8 +136,14 @@ fn validates_producer_fields() {
         let info = validate(&batch_with_producer(-1, epoch, sequence), &Limits::DEFAULT).unwrap();
         assert_eq!(info.producer, None);
     }
-    let max_producer = validate(&batch_with_producer(i64::MAX, i16::MAX, i32::MAX), &Limits::DEFAULT).unwrap().producer.unwrap();
-    assert_eq!((max_producer.id.0, max_producer.epoch.0, max_producer.sequence.get()), (i64::MAX, i16::MAX, i32::MAX));
+    let max_producer = validate(&batch_with_producer(i64::MAX, i16::MAX, i32::MAX), &Limits::DEFAULT)
+        .unwrap()
+        .producer
+        .unwrap();
+    assert_eq!(
+        (max_producer.id.0, max_producer.epoch.0, max_producer.sequence.get()),
+        (i64::MAX, i16::MAX, i32::MAX)
+    );
 }
 
 #[test]
@@ -146,7 +161,10 @@ fn rejects_invalid_timestamps() {
     let mut huge_timestamp_record = vec![0, 0xfe];
     huge_timestamp_record.extend([0xff; 8]);
     huge_timestamp_record.extend([1, 0, 1, 1, 0]);
-    assert_eq!(record_fault(&length_prefixed(&huge_timestamp_record)), RecordFault::Timestamp(i128::from(i64::MAX)));
+    assert_eq!(
+        record_fault(&length_prefixed(&huge_timestamp_record)),
+        RecordFault::Timestamp(i128::from(i64::MAX))
+    );
 }
 
 #[test]
@@ -225,7 +243,11 @@ fn enforces_batch_event_and_uncompressed_size_limits() {
         let exact_limits = Limits { uncompressed_bytes: records, ..Limits::DEFAULT };
         assert!(validate(&batch, &exact_limits).is_ok(), "{codec}: the cap itself is allowed");
         let too_small_limits = Limits { uncompressed_bytes: records - 1, ..Limits::DEFAULT };
-        assert_eq!(validate(&batch, &too_small_limits), Err(BatchError::Uncompressed { limit: records - 1 }), "{codec}");
+        assert_eq!(
+            validate(&batch, &too_small_limits),
+            Err(BatchError::Uncompressed { limit: records - 1 }),
+            "{codec}"
+        );
     }
 }
 

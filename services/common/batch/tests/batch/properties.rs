@@ -102,7 +102,8 @@ fn detects_every_bit_flip_covered_by_crc() {
                 }
                 0..BATCH_LENGTH | LEADER_EPOCH..MAGIC => {
                     assert_eq!(result, Ok(info), "bit {bit}");
-                    let decoded: Vec<_> = decode(corrupt_batch.into(), &LIMITS).unwrap().map(|r| r.event).collect();
+                    let decoded: Vec<_> =
+                        decode(corrupt_batch.into(), &LIMITS).unwrap().map(|r| r.event).collect();
                     assert_eq!(decoded, events, "bit {bit}");
                 }
                 BATCH_LENGTH..LEADER_EPOCH => {

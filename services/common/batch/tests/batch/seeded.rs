@@ -13,7 +13,8 @@ const SEED: u64 = 0x6d65_7269_6469_616e;
 #[test]
 fn mutated_batches_pass_fuzz_checks() {
     let mut rng = StdRng::seed_from_u64(SEED);
-    let mut seed_batches: Vec<Vec<u8>> = Codec::ALL.iter().map(|codec| sample_batch(*codec).to_vec()).collect();
+    let mut seed_batches: Vec<Vec<u8>> =
+        Codec::ALL.iter().map(|codec| sample_batch(*codec).to_vec()).collect();
     seed_batches.push(build(Codec::None, None, &sample_events()[..1]).to_vec());
     for _ in 0..6_000 {
         let mut batch = seed_batches[rng.random_range(0..seed_batches.len())].clone();

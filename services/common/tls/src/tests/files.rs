@@ -39,7 +39,8 @@ fn errors_name_the_invalid_file() {
 
     let corrupt = std::fs::read_to_string(&certificate).unwrap().replace("-----END", "----END");
     write(&pki.path("cut.crt"), &corrupt);
-    let message = load_error(TlsFiles { certificate: some_path(&pki.path("cut.crt")), ..valid_files.clone() });
+    let message =
+        load_error(TlsFiles { certificate: some_path(&pki.path("cut.crt")), ..valid_files.clone() });
     assert_contains_all(&message, &["cut.crt: invalid PEM file"]);
     let message = load_error(TlsFiles { crl: some_path(&certificate), ..valid_files.clone() });
     assert_contains_all(&message, &["server.crt contains no revocation list"]);
@@ -71,9 +72,15 @@ fn node_certificate_must_name_local_node() {
     let read = |files| ServerTls::read(Audience::Nodes(node(3)), files, false).map(drop);
     read(pki.issue("own", &Subject::Node(node(3)))).unwrap();
     let wrong_node_error = read(pki.issue("other", &Subject::Node(node(4)))).unwrap_err().to_string();
-    assert_contains_all(&wrong_node_error, &["other.crt is for node 4 of cluster", "but this is node 3 of cluster"]);
+    assert_contains_all(
+        &wrong_node_error,
+        &["other.crt is for node 4 of cluster", "but this is node 3 of cluster"],
+    );
     let server_certificate_error = read(pki.issue_server_files()).unwrap_err().to_string();
-    assert_contains_all(&server_certificate_error, &["server.crt is for localhost, 127.0.0.1, but this is node 3"]);
+    assert_contains_all(
+        &server_certificate_error,
+        &["server.crt is for localhost, 127.0.0.1, but this is node 3"],
+    );
     let node_files = pki.issue("own", &Subject::Node(node(3)));
     assert_eq!(read(TlsFiles { ca: None, ..node_files }), Err(TlsError::NoAuthority));
 }
@@ -130,7 +137,8 @@ fn reloaded_ca_issues_certificates() {
         ["spiffe://example.com/service/billing"]
     );
     pki.issue_server_files();
-    let mismatch_error = Authority::read(&pki.path("ca.crt"), &pki.path("server.key")).err().unwrap().to_string();
+    let mismatch_error =
+        Authority::read(&pki.path("ca.crt"), &pki.path("server.key")).err().unwrap().to_string();
     assert_contains_all(&mismatch_error, &["server.key is not the private key for", "ca.crt"]);
     let not_a_ca_error =
         Authority::read(&pki.path("server.crt"), &pki.path("server.key")).err().unwrap().to_string();
@@ -140,7 +148,8 @@ fn reloaded_ca_issues_certificates() {
 
 #[test]
 fn ca_validity_bounds_issued_certificates() {
-    let ca = |not_before, not_after| Authority::new("example.com", Validity { not_before, not_after }).unwrap();
+    let ca =
+        |not_before, not_after| Authority::new("example.com", Validity { not_before, not_after }).unwrap();
     let (billing, week_validity) = (Subject::Service("billing".to_owned()), Validity::lasting(7 * DAY));
     let dir = tempfile::tempdir().unwrap();
     let short_lived_ca = ca(ago(DAY), from_now(DAY));
@@ -150,8 +159,11 @@ fn ca_validity_bounds_issued_certificates() {
 
     let started_at = SystemTime::now();
     for invalid_ca in [ca(ago(3 * DAY), ago(DAY)), ca(from_now(DAY), from_now(3 * DAY))] {
-        let error =
-            invalid_ca.issue(&billing, week_validity).err().expect("the CA should not issue certificates").to_string();
+        let error = invalid_ca
+            .issue(&billing, week_validity)
+            .err()
+            .expect("the CA should not issue certificates")
+            .to_string();
         assert_contains_all(&error, &["this CA is valid from ", " until ", "pki init"]);
         assert_reports_time(&error, started_at);
     }
@@ -220,7 +232,8 @@ async fn a_ca_used_as_a_leaf_fails_the_check_and_the_handshake() {
     assert_contains_all(&error, &["ca.crt is a CA certificate", "CA:FALSE"]);
     // The listener still starts, because some clients accept a self-signed certificate of this kind.
     let server = ServerTls::read(Audience::Clients, files, false).unwrap();
-    let (_, client_result) = connect_pair(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
+    let (_, client_result) =
+        connect_pair(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
     assert_contains_all(
         &client_result.err().unwrap().to_string(),
         &["the server's certificate is a CA certificate"],
@@ -236,8 +249,15 @@ async fn a_node_reports_that_a_peer_refuses_its_certificate() {
     let files =
         TlsFiles { crl: Some(pki.path("revoked.crl")), ..pki.issue("strict", &Subject::Node(node(2))) };
     let peer_with_crl = ServerTls::read(Audience::Nodes(node(2)), files, false).unwrap();
-    assert!(connect_pair(&peer_with_crl, &local_node.dialer(), &ServerIdentity::Node(node(2))).await.1.is_err());
-    assert_contains_all(&local_node.rejection_reason().unwrap(), &["node 2 refused the certificate", "revoked"]);
-    assert!(connect_pair(&peer_without_crl, &local_node.dialer(), &ServerIdentity::Node(node(2))).await.1.is_ok());
+    assert!(
+        connect_pair(&peer_with_crl, &local_node.dialer(), &ServerIdentity::Node(node(2))).await.1.is_err()
+    );
+    assert_contains_all(
+        &local_node.rejection_reason().unwrap(),
+        &["node 2 refused the certificate", "revoked"],
+    );
+    assert!(
+        connect_pair(&peer_without_crl, &local_node.dialer(), &ServerIdentity::Node(node(2))).await.1.is_ok()
+    );
     assert_eq!(local_node.rejection_reason(), None);
 }

@@ -14,7 +14,8 @@ async fn client_and_server_exchange_data() {
         assert_eq!(client_side.certificate().unwrap().names().dns_names, ["localhost"]);
         ping_pong(&mut client_side, &mut server_side).await.unwrap();
     }
-    let billing_client = ClientTls::read(pki.issue("billing", &Subject::Service("billing".to_owned()))).unwrap();
+    let billing_client =
+        ClientTls::read(pki.issue("billing", &Subject::Service("billing".to_owned()))).unwrap();
     let (server_side, _connected) = connect_pair(&server, &billing_client, &host_identity("localhost")).await;
     let caller = server_side.unwrap().certificate().unwrap().names().principal();
     assert_eq!(caller.as_deref(), Some("service:billing"));
@@ -51,12 +52,14 @@ async fn client_on_peer_port_gets_clear_error() {
     let expected = ["this is the peer port of node 2 of cluster", "connect to its client listener"];
     // The wrong port is reported even if the CA is untrusted too.
     for client in [pki.anonymous_client(), other_pki.anonymous_client()] {
-        let (_, client_error) = rejection_messages(&peer_listener, &client, &host_identity("localhost")).await;
+        let (_, client_error) =
+            rejection_messages(&peer_listener, &client, &host_identity("localhost")).await;
         assert_contains_all(&client_error, &expected);
     }
     let (client_io, server_io) = duplex(64 * 1024);
     let probe_result =
-        tokio::join!(peer_listener.accept(server_io, client_address()), crate::probe(client_io, "localhost")).1;
+        tokio::join!(peer_listener.accept(server_io, client_address()), crate::probe(client_io, "localhost"))
+            .1;
     assert_contains_all(&probe_result.err().unwrap().to_string(), &expected);
 }
 
@@ -67,7 +70,8 @@ async fn rejects_expired_and_future_certificates() {
     let expired_validity = Validity { not_before: ago(3 * DAY), not_after: ago(DAY) };
     let future_validity = Validity { not_before: from_now(DAY), not_after: from_now(2 * DAY) };
     let started_at = SystemTime::now();
-    for (validity, expected) in [(expired_validity, "expired at "), (future_validity, "is not valid before ")] {
+    for (validity, expected) in [(expired_validity, "expired at "), (future_validity, "is not valid before ")]
+    {
         let server = client_listener(pki.issue_with_validity("server", &subject, validity));
         let (server_error, client_error) =
             rejection_messages(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
@@ -75,7 +79,8 @@ async fn rejects_expired_and_future_certificates() {
         assert_reports_time(&client_error, started_at);
         assert_contains_all(&server_error, &["expired or not yet valid"]);
         // A client with an invalid certificate fails before the handshake.
-        let client = ClientTls::read(pki.issue_with_validity("client", &Subject::Service("b".to_owned()), validity));
+        let client =
+            ClientTls::read(pki.issue_with_validity("client", &Subject::Service("b".to_owned()), validity));
         let (client_io, _server_io) = duplex(1024);
         let local_error =
             client.unwrap().connect(client_io, &host_identity("localhost")).await.err().unwrap().to_string();
@@ -90,12 +95,14 @@ async fn rejects_expired_and_future_certificates() {
 async fn nodes_authenticate_each_other() {
     let pki = TestCa::new();
     let (node_1, node_2) = (pki.node_listener(1), pki.node_listener(2));
-    let (server_side, client_side) = connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(2))).await;
+    let (server_side, client_side) =
+        connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(2))).await;
     let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
     assert_eq!(server_side.certificate().unwrap().names().node(), Some(node(1)));
     ping_pong(&mut client_side, &mut server_side).await.unwrap();
 
-    let (_, client_error) = rejection_messages(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(3))).await;
+    let (_, client_error) =
+        rejection_messages(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(3))).await;
     assert_contains_all(
         &client_error,
         &["expected to reach node 3 of cluster", "but the certificate belongs to node 2 of cluster"],
@@ -151,7 +158,8 @@ async fn node_and_client_certificates_are_not_interchangeable() {
         &["the client's certificate is signed by an unknown CA, which is not among the CAs in"],
     );
     let server_cert_client = ClientTls::read(pki.issue_server_files()).unwrap();
-    let (server_error, _) = rejection_messages(&server, &server_cert_client, &host_identity("localhost")).await;
+    let (server_error, _) =
+        rejection_messages(&server, &server_cert_client, &host_identity("localhost")).await;
     assert_contains_all(
         &server_error,
         &["the client's certificate has the wrong extended key usage", "clientAuth"],
@@ -217,7 +225,8 @@ async fn listener_accepts_tls_and_plaintext() {
         assert_eq!(&request, b"PRI", "nothing is lost of what was looked at");
         ping_pong(&mut client_io, &mut server_io).await.unwrap();
     }
-    let (server_side, client_side) = connect_pair(&dual_mode_listener, &pki.anonymous_client(), &host_identity("localhost")).await;
+    let (server_side, client_side) =
+        connect_pair(&dual_mode_listener, &pki.anonymous_client(), &host_identity("localhost")).await;
     assert!(server_side.unwrap().is_encrypted() && client_side.unwrap().is_encrypted());
 }
 
@@ -237,7 +246,8 @@ async fn probe_accepts_any_ca() {
 async fn transfers_large_payload_intact() {
     let pki = TestCa::new();
     let server = client_listener(pki.issue_server_files());
-    let (server_side, client_side) = connect_pair(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
+    let (server_side, client_side) =
+        connect_pair(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
     let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
     let sent_bytes: Vec<u8> = (0..3_000_000u32).map(|i| (i / 3 % 251) as u8).collect();
     let write_future = async {

@@ -44,7 +44,8 @@ async fn mismatched_key_keeps_old_certificate() {
     assert_eq!(server.status(), initial_status, "the other file may come in a moment");
     assert!(server.refresh().is_err() && server.refresh().is_err());
     assert_eq!(server.status(), crate::TlsStatus { failed_reloads: 1, ..initial_status }, "one failure");
-    let (server_side, client_side) = connect_pair(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
+    let (server_side, client_side) =
+        connect_pair(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
     assert!(server_side.is_ok() && client_side.is_ok());
     std::fs::copy(other_files.key.unwrap(), pki.path("server.key")).unwrap();
     assert_eq!(server.refresh(), Ok(true));
@@ -85,7 +86,10 @@ async fn ca_rotation_disconnects_clients_of_removed_ca() {
         &wait_for_close_error(&mut old_server_side).await,
         &["is signed by an unknown CA, which is not among the CAs in"],
     );
-    assert_contains_all(&wait_for_close_error(&mut resumed_server_side).await, &["is signed by an unknown CA"]);
+    assert_contains_all(
+        &wait_for_close_error(&mut resumed_server_side).await,
+        &["is signed by an unknown CA"],
+    );
     let (server_error, _) = rejection_messages(&server, &old_client, &host).await;
     assert_contains_all(&server_error, &["is signed by an unknown CA"]);
     ping_pong(&mut new_client_side, &mut new_server_side).await.unwrap();
@@ -103,21 +107,30 @@ async fn revocation_closes_and_blocks_connections() {
     pki.issue("early", &Subject::Node(node(9)));
     pki.revoke(&["early.crt"]);
     let (node_1, node_2, node_3) = (start_node(1), start_node(2), start_node(3));
-    let (server_side, client_side) = connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(2))).await;
+    let (server_side, client_side) =
+        connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(2))).await;
     let (mut stream_from_node_1, mut stream_to_node_2) = (server_side.unwrap(), client_side.unwrap());
-    let (server_side, client_side) = connect_pair(&node_3, &node_2.dialer(), &ServerIdentity::Node(node(3))).await;
+    let (server_side, client_side) =
+        connect_pair(&node_3, &node_2.dialer(), &ServerIdentity::Node(node(3))).await;
     let (_from_two, mut stream_to_node_3) = (server_side.unwrap(), client_side.unwrap());
     ping_pong(&mut stream_to_node_2, &mut stream_from_node_1).await.unwrap();
 
     pki.revoke(&["node-1.crt", "node-3.crt"]);
     assert_eq!(node_2.refresh(), Ok(true));
-    assert_contains_all(&wait_for_close_error(&mut stream_from_node_1).await, &["the client's certificate is revoked"]);
-    assert_contains_all(&wait_for_close_error(&mut stream_to_node_3).await, &["the server's certificate is revoked"]);
+    assert_contains_all(
+        &wait_for_close_error(&mut stream_from_node_1).await,
+        &["the client's certificate is revoked"],
+    );
+    assert_contains_all(
+        &wait_for_close_error(&mut stream_to_node_3).await,
+        &["the server's certificate is revoked"],
+    );
     let (server_error, client_error) =
         rejection_messages(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(2))).await;
     assert_contains_all(&server_error, &["the client's certificate is revoked; issue a new certificate"]);
     assert_contains_all(&client_error, &["the presented certificate is revoked"]);
-    let (_, client_error) = rejection_messages(&node_3, &node_2.dialer(), &ServerIdentity::Node(node(3))).await;
+    let (_, client_error) =
+        rejection_messages(&node_3, &node_2.dialer(), &ServerIdentity::Node(node(3))).await;
     assert_contains_all(&client_error, &["the server's certificate is revoked"]);
     assert_eq!(node_1.refresh(), Ok(true), "who is revoked reads it too");
 }
@@ -127,10 +140,17 @@ async fn a_connection_ends_when_its_certificate_expires() {
     let pki = TestCa::new();
     let server = client_listener(pki.issue_server_files());
     let short_validity = Validity { not_before: ago(DAY), not_after: from_now(Duration::from_millis(1500)) };
-    let client =
-        ClientTls::read(pki.issue_with_validity("billing", &Subject::Service("billing".to_owned()), short_validity));
-    let (server_side, client_side) = connect_pair(&server, &client.unwrap(), &host_identity("localhost")).await;
+    let client = ClientTls::read(pki.issue_with_validity(
+        "billing",
+        &Subject::Service("billing".to_owned()),
+        short_validity,
+    ));
+    let (server_side, client_side) =
+        connect_pair(&server, &client.unwrap(), &host_identity("localhost")).await;
     let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
     ping_pong(&mut client_side, &mut server_side).await.unwrap();
-    assert_contains_all(&wait_for_close_error(&mut server_side).await, &["the client's certificate expired at "]);
+    assert_contains_all(
+        &wait_for_close_error(&mut server_side).await,
+        &["the client's certificate expired at "],
+    );
 }

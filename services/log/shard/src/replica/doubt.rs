@@ -43,8 +43,11 @@ enum DoubtStage {
 impl Replica {
     /// Marks the frames starting at `from` as possibly missing or stale.
     pub fn set_doubt(&mut self, first_seq: Seq) {
-        let doubt =
-            self.doubt.get_or_insert(Doubt { first_seq, knows_latest_epoch: false, stage: DoubtStage::Unwritten });
+        let doubt = self.doubt.get_or_insert(Doubt {
+            first_seq,
+            knows_latest_epoch: false,
+            stage: DoubtStage::Unwritten,
+        });
         doubt.first_seq = doubt.first_seq.min(first_seq);
     }
 

@@ -100,7 +100,12 @@ fn log_point_of(frame: &Frame) -> LogPoint {
 fn open_replica(id: NodeId, boot: u64, disk: &Disk) -> Replica {
     let applied = disk.applied.0.checked_sub(1).map(|index| {
         let header = disk.log[index as usize].header;
-        AppliedMark { seq: header.seq, log_epoch: header.log_epoch, hlc: header.hlc, chain_hash: header.chain_hash }
+        AppliedMark {
+            seq: header.seq,
+            log_epoch: header.log_epoch,
+            hlc: header.hlc,
+            chain_hash: header.chain_hash,
+        }
     });
     let mut next_offsets = BTreeMap::new();
     for frame in &disk.log[..disk.applied.0 as usize] {
@@ -203,7 +208,8 @@ impl SimCluster {
             }
             Effect::Truncate { after } => {
                 node.log.truncate(after.seq.0 as usize);
-                node.unsynced_entries.retain(|entry| !matches!(entry, VolumeEntry::Frame(f) if f.header.seq > after.seq));
+                node.unsynced_entries
+                    .retain(|entry| !matches!(entry, VolumeEntry::Frame(f) if f.header.seq > after.seq));
                 node.unsynced_entries.push(VolumeEntry::Truncation(after));
             }
             Effect::Promise(promise) => node.unsynced_entries.push(VolumeEntry::Promise(promise.epoch)),
@@ -283,7 +289,8 @@ impl SimCluster {
         if damage {
             let surviving_frames = self.rng.random_range(node.disk.applied.0..=node.disk.log.len() as u64);
             self.coverage.damaged_restarts += 1;
-            self.coverage.committed_frame_losses += u64::from(surviving_frames < committed.min(node.disk.log.len() as u64));
+            self.coverage.committed_frame_losses +=
+                u64::from(surviving_frames < committed.min(node.disk.log.len() as u64));
             node.disk.log.truncate(surviving_frames as usize);
             let from = Seq(surviving_frames).next();
             node.disk.damaged_from = Some(node.disk.damaged_from.map_or(from, |existing| existing.min(from)));
@@ -367,13 +374,22 @@ impl SimCluster {
                     self.fence_replies.iter().filter(|(_, reply)| !reply.in_doubt && has_majority(reply));
                 if let Some((leader, reply)) = candidates.max_by_key(|(_, reply)| reply.end) {
                     let (epoch, boot) = (self.latest_epoch, Boot(reply.boot));
-                    self.elections.push(Election { epoch, leader: *leader, boot, replica_set: Self::replica_set() });
+                    self.elections.push(Election {
+                        epoch,
+                        leader: *leader,
+                        boot,
+                        replica_set: Self::replica_set(),
+                    });
                 }
             }
             _ if !self.elections.is_empty() => {
                 // Usually announce the latest election, but sometimes an old one.
                 let latest_index = self.elections.len() - 1;
-                let choice = if self.rng.random_bool(0.8) { latest_index } else { self.rng.random_range(0..=latest_index) };
+                let choice = if self.rng.random_bool(0.8) {
+                    latest_index
+                } else {
+                    self.rng.random_range(0..=latest_index)
+                };
                 let index = self.rng.random_range(0..NODE_COUNT);
                 self.report_latest_epoch(index);
                 self.send_from_placement(index, NetworkMessage::Elected(self.elections[choice].clone()));
@@ -441,6 +457,9 @@ fn leader_has_all_committed_frames_despite_log_loss() {
             coverage.committed_frames,
         ];
         assert!(counts.into_iter().all(|count| count > SEED_COUNT), "{coverage:?}");
-        assert!(coverage.committed_frame_losses > SEED_COUNT / 4 && coverage.led_after_doubt > SEED_COUNT / 4, "{coverage:?}");
+        assert!(
+            coverage.committed_frame_losses > SEED_COUNT / 4 && coverage.led_after_doubt > SEED_COUNT / 4,
+            "{coverage:?}"
+        );
     }
 }

@@ -123,15 +123,18 @@ impl Replica {
             // Next, probe the newest local frame that the leader may have. It is always below the last probe, so
             // probing terminates.
             ShardKind::Origin => {
-                let newest_point = self.log.newest_point(leader_point.seq.min(probed_point.seq.prev()), leader_point.epoch);
+                let newest_point =
+                    self.log.newest_point(leader_point.seq.min(probed_point.seq.prev()), leader_point.epoch);
                 newest_point.filter(|point| point.seq >= self.marks.committed)
             }
             // A mirror has only frames that its origin committed, so a leader with a shorter log is merely behind. Any
             // other mismatch is a fault.
-            ShardKind::Mirror if leader_point.seq < probed_point.seq => match self.log.point_at(leader_point.seq) {
-                None => return self.report_applied(out),
-                next_probe_point => next_probe_point,
-            },
+            ShardKind::Mirror if leader_point.seq < probed_point.seq => {
+                match self.log.point_at(leader_point.seq) {
+                    None => return self.report_applied(out),
+                    next_probe_point => next_probe_point,
+                }
+            }
             ShardKind::Mirror => None,
         };
         match next_probe_point {
@@ -182,7 +185,10 @@ impl Replica {
             return;
         }
         if self.kind == ShardKind::Origin && point.seq < self.marks.committed {
-            return self.enter_faulted_state(ReplicationError::LeaderMissingFrame { seq: self.marks.committed }, out);
+            return self.enter_faulted_state(
+                ReplicationError::LeaderMissingFrame { seq: self.marks.committed },
+                out,
+            );
         }
         if self.kind == ShardKind::Origin && invariants::must_truncate(self.log_end().seq, point.seq) {
             self.log.truncate(point.seq);
@@ -207,12 +213,14 @@ impl Replica {
 
     pub(super) fn on_frames(&mut self, epoch: LeaderEpoch, frames: Vec<Frame>, out: &mut Vec<Effect>) {
         if let Role::Follower(Follower {
-            epoch: current_epoch, state: MatchState::Probing { attempt, point }, ..
+            epoch: current_epoch,
+            state: MatchState::Probing { attempt, point },
+            ..
         }) = self.role
             && current_epoch == epoch
-            && frames
-                .first()
-                .is_some_and(|first_frame| first_frame.header.seq == point.seq.next() && first_frame.follows(point.chain_hash))
+            && frames.first().is_some_and(|first_frame| {
+                first_frame.header.seq == point.seq.next() && first_frame.follows(point.chain_hash)
+            })
         {
             // The frames overtook the probe response. Their chain proves that the leader has the probed point.
             self.on_match(epoch, attempt, point, None, out);
@@ -227,11 +235,16 @@ impl Replica {
                 match self.log.point_at(seq) {
                     // The frame is already applied, and was verified on arrival.
                     None => {}
-                    Some(existing_point) if invariants::may_keep_frame(existing_point.matches(seq, chain)) => {
+                    Some(existing_point)
+                        if invariants::may_keep_frame(existing_point.matches(seq, chain)) =>
+                    {
                         follower.matched_seq = follower.matched_seq.max(seq);
                     }
                     Some(_) => {
-                        return self.enter_faulted_state(ReplicationError::ChainMismatch { seq, last: self.log_end().seq }, out);
+                        return self.enter_faulted_state(
+                            ReplicationError::ChainMismatch { seq, last: self.log_end().seq },
+                            out,
+                        );
                     }
                 }
                 continue;

@@ -85,8 +85,10 @@ impl Node {
     }
 
     fn elect(&mut self, epoch: u32, leader: u32) {
-        let replica_set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(1), NodeId(2), NodeId(3)] };
-        let election = Election { epoch: LeaderEpoch(epoch), leader: NodeId(leader), boot: Boot(1), replica_set };
+        let replica_set =
+            ReplicaSet { version: SetVersion(1), members: vec![NodeId(1), NodeId(2), NodeId(3)] };
+        let election =
+            Election { epoch: LeaderEpoch(epoch), leader: NodeId(leader), boot: Boot(1), replica_set };
         self.step(Input::Elected(election));
     }
 
@@ -221,7 +223,10 @@ fn ignores_flush_of_truncated_frame() {
         }
         to_leader = std::mem::take(&mut nodes[0].outbox);
     }
-    assert_eq!((nodes[0].replica.log_end().seq, nodes[0].replica.marks().flushed), (truncated_point.seq, Seq(2)));
+    assert_eq!(
+        (nodes[0].replica.log_end().seq, nodes[0].replica.marks().flushed),
+        (truncated_point.seq, Seq(2))
+    );
     nodes[0].step(Input::Flushed { seq: truncated_point.seq, chain: truncated_point.chain_hash });
     assert_eq!(nodes[0].replica.marks().flushed, Seq(2), "it was another frame");
     nodes[0].flush_log();
@@ -347,7 +352,8 @@ fn mirror_leader_yields_to_member_with_more_applied() {
         node.fence(7);
     }
     let single_node_set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(1)] };
-    let election = Election { epoch: LeaderEpoch(7), leader: NodeId(1), boot: Boot(1), replica_set: single_node_set };
+    let election =
+        Election { epoch: LeaderEpoch(7), leader: NodeId(1), boot: Boot(1), replica_set: single_node_set };
     nodes[0].step(Input::Elected(election));
     for frame in &origin[0].volume {
         nodes[0].mirror_frame(frame.clone());
@@ -359,7 +365,8 @@ fn mirror_leader_yields_to_member_with_more_applied() {
         node.fence(8);
     }
     let other_nodes_set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(2), NodeId(3)] };
-    let election = Election { epoch: LeaderEpoch(8), leader: NodeId(2), boot: Boot(1), replica_set: other_nodes_set };
+    let election =
+        Election { epoch: LeaderEpoch(8), leader: NodeId(2), boot: Boot(1), replica_set: other_nodes_set };
     for node in [1, 0] {
         nodes[node].step(Input::Elected(election.clone()));
     }
@@ -373,7 +380,11 @@ fn mirror_leader_yields_to_member_with_more_applied() {
     for frame in &origin[0].volume {
         nodes[1].mirror_frame(frame.clone());
     }
-    assert_eq!(sent_count(&nodes[1]), initial_sent_count + 1, "the follower retries once the leader has caught up");
+    assert_eq!(
+        sent_count(&nodes[1]),
+        initial_sent_count + 1,
+        "the follower retries once the leader has caught up"
+    );
     deliver_all(&mut nodes, &[1, 2]);
     assert_eq!(nodes[0].replica.followed_leader(), Some((NodeId(2), LeaderEpoch(8))));
     nodes[1] = Node::new(2, ShardKind::Mirror);
@@ -407,7 +418,8 @@ fn leader_matches_lagging_follower_by_index_lookup() {
     };
     assert_eq!(nodes[0].replica.required_lookup(&probe), Some((Seq(2), LogEpoch(1))));
     nodes[0].outbox.clear();
-    let applied_point = LogPoint { seq: Seq(2), epoch: LogEpoch(1), chain_hash: nodes[0].volume[1].header.chain_hash };
+    let applied_point =
+        LogPoint { seq: Seq(2), epoch: LogEpoch(1), chain_hash: nodes[0].volume[1].header.chain_hash };
     nodes[0].step(Input::PeerMessage { node: NodeId(3), message: probe.clone(), applied_point: None });
     assert!(nodes[0].outbox.is_empty(), "no reply if the applied frame is unreadable");
     nodes[0].step(Input::PeerMessage { node: NodeId(3), message: probe, applied_point: Some(applied_point) });
@@ -439,7 +451,8 @@ fn probe_trusts_committed_frame_before_flush() {
     assert_eq!(nodes[1].replica.marks().applied, Seq(1), "its disk is slow");
     nodes[1].outbox.clear();
     nodes[1].step(Input::Connected);
-    let (_, Message::Probe { point: probed_point, is_trusted, attempt, .. }) = nodes[1].outbox.remove(0) else {
+    let (_, Message::Probe { point: probed_point, is_trusted, attempt, .. }) = nodes[1].outbox.remove(0)
+    else {
         panic!("no question")
     };
     assert_eq!((probed_point.seq, is_trusted), (Seq(2), true));
@@ -455,8 +468,8 @@ fn probe_trusts_committed_frame_before_flush() {
 #[test]
 fn uncommitted_frame_is_not_known_to_match_while_probing() {
     let mut nodes = cluster_with_commits(0);
-    nodes[0].step(Input::Publish(publish(1, 1, None)));
-    nodes[0].sync();
+    nodes[0].step(Input::Publish(build_publish(1, 1, None)));
+    nodes[0].flush_log();
     let frames = vec![nodes[0].volume[1].clone()];
     nodes[1].receive(NodeId(1), Message::Frames { epoch: LeaderEpoch(1), frames, committed: Seq(1) });
     assert!(nodes[1].replica.contains(Seq(2)));
@@ -534,7 +547,10 @@ fn replica_with_lost_promise_defers_fence_until_latest_epoch() {
             nodes[2].replica.replay(frame).unwrap();
         }
         nodes[2].replica.set_promise_maybe_lost();
-        assert_eq!(count_effects(&mut nodes[2], Input::Fence { epoch: LeaderEpoch(fence_epoch) }), (0, false));
+        assert_eq!(
+            count_effects(&mut nodes[2], Input::Fence { epoch: LeaderEpoch(fence_epoch) }),
+            (0, false)
+        );
         nodes[2].elect(fence_epoch, 1);
         assert!(nodes[2].replica.awaits_latest_epoch() && nodes[2].replica.followed_leader().is_none());
         let (promise_count, was_rejected) = count_effects(
@@ -556,7 +572,9 @@ fn replica_with_lost_promise_defers_fence_until_latest_epoch() {
 
 #[test]
 fn reapplies_up_to_recovered_mark_within_intact_log() {
-    for (doubt_from, applied_mark, expected_applied) in [(None, 3, 3), (None, 9, 4), (Some(3), 4, 2), (None, 0, 0)] {
+    for (doubt_from, applied_mark, expected_applied) in
+        [(None, 3, 3), (None, 9, 4), (Some(3), 4, 2), (None, 0, 0)]
+    {
         let mut nodes = cluster_with_commits(3);
         damage_third_node(&mut nodes, 4);
         nodes[2].replica =
@@ -653,7 +671,9 @@ fn probe_after_reconnect_trusts_frames_from_leader() {
     nodes[2].outbox.clear();
     nodes[2].step(Input::Connected);
     let outbox = &nodes[2].outbox;
-    let [(_, Message::Probe { point: probed_point, is_trusted, .. })] = &outbox[..] else { panic!("{outbox:?}") };
+    let [(_, Message::Probe { point: probed_point, is_trusted, .. })] = &outbox[..] else {
+        panic!("{outbox:?}")
+    };
     assert_eq!((probed_point.seq, *is_trusted), (Seq(3), true));
 }
 

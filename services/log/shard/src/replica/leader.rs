@@ -100,7 +100,8 @@ impl Leader {
         if applied >= self.first_seq {
             // Forget the batches inherited from earlier leaders once they are applied, because the index then covers
             // them.
-            self.inherited_batches.retain(|_, batches| batches.iter().any(|batch| batch.position.1 > applied));
+            self.inherited_batches
+                .retain(|_, batches| batches.iter().any(|batch| batch.position.1 > applied));
         }
     }
 
@@ -177,7 +178,8 @@ impl Replica {
     }
 
     pub(super) fn publish(&mut self, publish: Publish, now: Timestamp, out: &mut Vec<Effect>) {
-        let Publish { request, tenant, stream, partition, batch, event_count, producer, partitioning } = publish;
+        let Publish { request, tenant, stream, partition, batch, event_count, producer, partitioning } =
+            publish;
         let mut send_rejection = |rejection| out.push(Effect::Reject { request, reason: rejection });
         if self.doubt.is_some() && matches!(self.role, Role::Idle) {
             return send_rejection(Rejection::Damaged);
@@ -214,7 +216,10 @@ impl Replica {
                     return;
                 }
                 // Acknowledge immediately, because all frames of an earlier incarnation are committed.
-                SequenceCheck::DuplicateFromPastIncarnation(origin, RecentBatch { base_offset, seq, hlc, .. }) => {
+                SequenceCheck::DuplicateFromPastIncarnation(
+                    origin,
+                    RecentBatch { base_offset, seq, hlc, .. },
+                ) => {
                     let lane = Lane { origin, ..lane };
                     let ack = Ack { lane, base_offset, seq, hlc, is_duplicate: true };
                     return out.push(Effect::Ack { request, ack });
@@ -234,7 +239,8 @@ impl Replica {
         if let Some(KeyPartitioning { current_partitions, .. }) =
             partitioning.filter(KeyPartitioning::is_outdated)
         {
-            let rejection = Rejection::PartitionsChanged { partitions: current_partitions, is_next_in_sequence };
+            let rejection =
+                Rejection::PartitionsChanged { partitions: current_partitions, is_next_in_sequence };
             return self.reject_if_leading(request, rejection, out);
         }
         let base_offset = self.log.next_offset((stream, partition));
@@ -459,7 +465,9 @@ impl Replica {
         let rounds_by_node = &leader.confirmed_rounds;
         let majority_round =
             leader.quorum.majority_value(|node| rounds_by_node.get(&node).copied().unwrap_or(0));
-        while let Some(confirmation) = leader.pending_confirmations.pop_front_if(|confirmation| confirmation.confirmation_round <= majority_round)
+        while let Some(confirmation) = leader
+            .pending_confirmations
+            .pop_front_if(|confirmation| confirmation.confirmation_round <= majority_round)
         {
             out.push(confirmation.response);
         }

@@ -38,7 +38,11 @@ pub(super) struct Log {
 }
 
 impl Log {
-    pub fn new(shard: ShardId, applied_tip: LogTip, next_offsets: BTreeMap<(StreamId, Partition), Offset>) -> Self {
+    pub fn new(
+        shard: ShardId,
+        applied_tip: LogTip,
+        next_offsets: BTreeMap<(StreamId, Partition), Offset>,
+    ) -> Self {
         Self { shard, applied_tip, unapplied: VecDeque::new(), next_offsets }
     }
 
@@ -141,7 +145,11 @@ impl Log {
     }
 
     /// Advances the log past dropped frames. All earlier frames must be applied.
-    pub fn skip(&mut self, base: LogTip, lane_end_offsets: impl Iterator<Item = ((StreamId, Partition), Offset)>) {
+    pub fn skip(
+        &mut self,
+        base: LogTip,
+        lane_end_offsets: impl Iterator<Item = ((StreamId, Partition), Offset)>,
+    ) {
         debug_assert!(self.unapplied.is_empty(), "what comes before is applied");
         self.applied_tip = base;
         for (lane, end) in lane_end_offsets {

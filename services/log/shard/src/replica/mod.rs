@@ -316,7 +316,9 @@ impl Replica {
         } else if epoch > self.promised_epoch {
             self.promise_epoch(epoch, out);
             self.fence_pending = true;
-        } else if epoch < self.promised_epoch || epoch <= self.last_active_epoch || !matches!(self.role, Role::Idle)
+        } else if epoch < self.promised_epoch
+            || epoch <= self.last_active_epoch
+            || !matches!(self.role, Role::Idle)
         {
             // Reject a stale fence, and also one for an epoch in which the replica has led or followed, because its
             // log end may then not be synced.
@@ -378,7 +380,11 @@ impl Replica {
             None => self.log_end(),
         };
         let epoch = self.promised_epoch;
-        out.push(Effect::RespondToFence(FenceResponse::Promised { epoch, end: end.to_log_end(), doubt_from }));
+        out.push(Effect::RespondToFence(FenceResponse::Promised {
+            epoch,
+            end: end.to_log_end(),
+            doubt_from,
+        }));
     }
 
     fn on_elected(&mut self, election: Election, now: Timestamp, out: &mut Vec<Effect>) {
@@ -389,7 +395,11 @@ impl Replica {
         if leader == self.local_node {
             // A mirror that may have lost frames can still lead, because it can fetch them from the origin again.
             let may_lead = self.doubt.is_none() || self.kind == ShardKind::Mirror;
-            if epoch == self.synced_promised_epoch && boot == self.boot && self.last_led_epoch < epoch && may_lead {
+            if epoch == self.synced_promised_epoch
+                && boot == self.boot
+                && self.last_led_epoch < epoch
+                && may_lead
+            {
                 (self.last_led_epoch, self.last_active_epoch) = (epoch, epoch);
                 self.discard_doubtful_frames(out);
                 self.become_leader(election, now, out);
@@ -462,7 +472,7 @@ impl Replica {
     /// truncated until its probe is answered.
     pub fn contains(&self, seq: Seq) -> bool {
         let is_probing = matches!(&self.role, Role::Follower(follower) if !follower.is_matched());
-        seq <= if is_probing { self.marks.committed.min(self.end().seq) } else { self.end().seq }
+        seq <= if is_probing { self.marks.committed.min(self.log_end().seq) } else { self.log_end().seq }
     }
 
     /// Returns whether a checkpoint received in `epoch` may be installed, skipping the frames that it replaces. `None`

@@ -30,7 +30,8 @@ impl Replica {
         self.last_active_epoch = epoch;
         // Truncate on a mirror too, instead of applying. Applied frames count as stored by the region, but cannot be
         // fetched from a node outside the replica set.
-        let last_committed = self.log.point_at(self.marks.committed).unwrap_or_else(|| self.log.applied_point());
+        let last_committed =
+            self.log.point_at(self.marks.committed).unwrap_or_else(|| self.log.applied_point());
         if last_committed.seq < self.marks.appended {
             self.log.truncate(last_committed.seq);
             self.marks.appended = last_committed.seq;

@@ -246,7 +246,8 @@ fn outdated_partitioning_acks_duplicates_and_rejects_new_batches() {
     fixture.flush_all();
     let retry_ack = acks(&fixture.step(keyed_publish(2, Some((7, 0)), 2, false)));
     assert!(retry_ack[0].1.is_duplicate);
-    let partitions_changed = |is_next_in_sequence| [Rejection::PartitionsChanged { partitions: 8, is_next_in_sequence }];
+    let partitions_changed =
+        |is_next_in_sequence| [Rejection::PartitionsChanged { partitions: 8, is_next_in_sequence }];
     assert_eq!(rejections(&fixture.step(keyed_publish(3, Some((7, 1)), 2, false))), partitions_changed(true));
     assert_eq!(
         rejections(&fixture.step(keyed_publish(4, Some((7, 2)), 2, false))),
@@ -356,7 +357,10 @@ fn removed_replica_truncates_uncommitted_frames() {
     assert!(fixture.step(removed_input(1)).is_empty(), "it leads in that epoch");
     let out = fixture.step(removed_input(2));
     assert!(out.iter().any(|effect| matches!(effect, Effect::Truncate { after: LogPoint::START })));
-    assert_eq!((fixture.replica.marks(), fixture.replica.promised_epoch()), (Marks::default(), LeaderEpoch(2)));
+    assert_eq!(
+        (fixture.replica.marks(), fixture.replica.promised_epoch()),
+        (Marks::default(), LeaderEpoch(2))
+    );
     assert!(fixture.step(removed_input(2)).is_empty(), "there is nothing more");
 
     // The replica has rejoined the set, or is a learner, but its node does not know that yet.
@@ -466,7 +470,8 @@ fn mirror_rejects_frame_without_events() {
         let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
         mirror.mirror(origin.frames[0].clone());
         let header = FrameHeader { events, ..origin.frames[1].header };
-        let frame = Frame::build(header, origin.frames[0].header.chain_hash, origin.frames[1].payload.clone());
+        let frame =
+            Frame::build(header, origin.frames[0].header.chain_hash, origin.frames[1].payload.clone());
         let out = mirror.mirror(frame);
         let rejected = matches!(out[..], [Effect::Fault(ReplicationError::OutOfOrder { seq: Seq(2), .. })]);
         assert_eq!(rejected, events == 0, "it would end the process at each start");

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use crate::node::{LOCAL_ORIGIN, SimNode, NodeProcess, STREAM, local_shard, partition_in_shard, build_publish, runtime};
+use crate::node::{
+    LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime,
+};
 use meridian_batch::{BatchBuilder, Codec, Event};
 use meridian_shard::{Ack, CleanerConfig, DiskFullPolicy, LaneRetention, Publish, RetentionLookup};
 use meridian_storage::index::MemoryKeyValue;
@@ -28,7 +30,11 @@ fn retain_bytes(bytes: u64) -> RetentionLookup {
     Arc::new(move |_| Some(LaneRetention { retained_bytes: Some(bytes), ..LaneRetention::default() }))
 }
 
-async fn clean_until(process: &NodeProcess, retention: RetentionLookup, is_done: impl Fn(&NodeProcess) -> bool) {
+async fn clean_until(
+    process: &NodeProcess,
+    retention: RetentionLookup,
+    is_done: impl Fn(&NodeProcess) -> bool,
+) {
     let host = process.host.clone();
     let cleaner = tokio::spawn(async move {
         host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
@@ -105,11 +111,15 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
         let shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         for batch_index in 0..BATCH_COUNT {
-            shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
+            shard
+                .publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000))
+                .await
+                .expect("an ack");
         }
         let initial_bytes = process.host.stored_bytes();
-        let is_done =
-            |process: &NodeProcess| process.host.stored_bytes() < initial_bytes / 4 && is_all_dropped(process);
+        let is_done = |process: &NodeProcess| {
+            process.host.stored_bytes() < initial_bytes / 4 && is_all_dropped(process)
+        };
         clean_until(&process, retain_bytes(20_000), is_done).await;
         let expected = retained_lane_contents(&process);
         assert!(
@@ -127,7 +137,10 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
         assert!(contains_all(&mirror_process, &expected), "the copy holds the same");
         // Publishing and mirroring continue normally.
         for batch_index in BATCH_COUNT..BATCH_COUNT + 5 {
-            shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
+            shard
+                .publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000))
+                .await
+                .expect("an ack");
         }
         catch_up_mirror(&process, &mirror_process).await;
         let expected = retained_lane_contents(&process);
@@ -174,7 +187,10 @@ fn detects_retry_after_its_events_are_deleted() {
     async fn publish_last_batch(process: &NodeProcess) -> Ack {
         let shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
-        shard.publish(build_publish(partition_in_shard(0), (SENT_BATCHES - 1) * 2, 2, 1_000)).await.expect("an ack")
+        shard
+            .publish(build_publish(partition_in_shard(0), (SENT_BATCHES - 1) * 2, 2, 1_000))
+            .await
+            .expect("an ack")
     }
     let mut machine = SimNode::new(5);
     let mut remote_machine = SimNode::new(6);
@@ -186,12 +202,16 @@ fn detects_retry_after_its_events_are_deleted() {
         let shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         for batch_index in 0..SENT_BATCHES - 1 {
-            shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
+            shard
+                .publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000))
+                .await
+                .expect("an ack");
         }
         let original_ack = publish_last_batch(&process).await;
         assert!(!original_ack.is_duplicate);
-        let is_deleted =
-            |process: &NodeProcess| process.index.dropped_range(local_shard(0), original_ack.seq).expect("an index").is_some();
+        let is_deleted = |process: &NodeProcess| {
+            process.index.dropped_range(local_shard(0), original_ack.seq).expect("an index").is_some()
+        };
         clean_until(&process, retain_bytes(0), is_deleted).await;
         let mirror_process = remote_machine.start().expect("the disk should work");
         catch_up_mirror(&process, &mirror_process).await;
@@ -230,15 +250,20 @@ fn shorter_retention_applies_immediately_despite_future_timestamps() {
         let event = Event { timestamp: Timestamp(3_786_912_000_000), ..Event::default() };
         [&event, &event].into_iter().for_each(|event| batch.push(event).expect("a small event"));
         let batch = batch.build().expect("a small batch");
-        let future_publish = Publish { batch, producer: None, ..build_publish(partition_in_shard(0), 0, 2, 0) };
+        let future_publish =
+            Publish { batch, producer: None, ..build_publish(partition_in_shard(0), 0, 2, 0) };
         shard.publish(future_publish).await.expect("an ack");
         let lookup_count = Arc::new(AtomicU32::new(0));
         let counter = lookup_count.clone();
         let shrinking_retention: RetentionLookup = Arc::new(move |_| {
             let max_age_secs = if counter.fetch_add(1, Ordering::Relaxed) < 5 { 3_600 } else { 0 };
-            Some(LaneRetention { max_age: Some(Duration::from_secs(max_age_secs)), ..LaneRetention::default() })
+            Some(LaneRetention {
+                max_age: Some(Duration::from_secs(max_age_secs)),
+                ..LaneRetention::default()
+            })
         });
-        clean_until(&process, shrinking_retention, |process| retained_lane_contents(process).0 == Offset(2)).await;
+        clean_until(&process, shrinking_retention, |process| retained_lane_contents(process).0 == Offset(2))
+            .await;
         assert!(lookup_count.load(Ordering::Relaxed) > 5);
         process
     });
@@ -256,7 +281,10 @@ fn deleted_stream_leaves_no_events_on_disk() {
         let shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         for batch_index in 0..20 {
-            shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
+            shard
+                .publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000))
+                .await
+                .expect("an ack");
         }
         let deleted_retention: RetentionLookup =
             Arc::new(|_| Some(LaneRetention { is_deleted: true, ..LaneRetention::default() }));
@@ -265,7 +293,8 @@ fn deleted_stream_leaves_no_events_on_disk() {
             disk.contents(&name).is_some_and(|bytes| bytes.windows(200).any(|part| part == [b'.'; 200]))
         };
         let disk = machine.disk.clone();
-        let is_deleted = move |_: &NodeProcess| !disk.list().expect("list files").into_iter().any(&has_events);
+        let is_deleted =
+            move |_: &NodeProcess| !disk.list().expect("list files").into_iter().any(&has_events);
         let host = process.host.clone();
         assert!(!is_deleted(&process), "the events are on the disk");
         clean_until(&process, deleted_retention, is_deleted).await;

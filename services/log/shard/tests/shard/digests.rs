@@ -14,7 +14,8 @@ use meridian_storage::disk::{DiskObserver, ObservedDisk};
 use meridian_storage::index::{Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    ChainHash, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, SimDisk, Volume, VolumeConfig,
+    ChainHash, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, SimDisk, Volume,
+    VolumeConfig,
 };
 use meridian_types::{
     ClusterUuid, DiskUuid, Hlc, Lane, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, Seq, ShardId,
@@ -87,7 +88,10 @@ impl Fixture {
             let locations = self.volume.write_round(&entries).unwrap();
             let mut effects_by_shard: BTreeMap<ShardId, Vec<_>> = BTreeMap::new();
             for (frame, location) in frames.into_iter().zip(locations.into_iter().flatten()) {
-                effects_by_shard.entry(frame.header.shard_id()).or_default().push(frame_effects(&frame, location));
+                effects_by_shard
+                    .entry(frame.header.shard_id())
+                    .or_default()
+                    .push(frame_effects(&frame, location));
                 self.stored_frames.entry(frame.header.lane()).or_default().push((frame, location));
             }
             for (shard, run) in effects_by_shard {
@@ -147,7 +151,11 @@ impl Fixture {
     }
 
     /// Computes the reference digest over the frames whose first offset is in the range, up to the first damaged one.
-    fn expected_digest(&self, range: &LaneRange, damaged: Option<FrameLocation>) -> (LaneDigest, Option<Offset>) {
+    fn expected_digest(
+        &self,
+        range: &LaneRange,
+        damaged: Option<FrameLocation>,
+    ) -> (LaneDigest, Option<Offset>) {
         let mut hasher = blake3::Hasher::new();
         let mut digest = LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None };
         let mut damaged_at = None;
@@ -205,11 +213,19 @@ fn each_digest_covers_only_its_own_frames() {
         let lane = ranges[fixture.rng.random_range(0..ranges.len() - 1)].lane;
         let frames = &fixture.stored_frames[&lane];
         let (_, location) = frames[seed as usize % frames.len()];
-        assert!(fixture.disk.flip_bits(&file_name(location.file_number), location.byte_offset + u64::from(location.len) / 2, 4));
+        assert!(fixture.disk.flip_bits(
+            &file_name(location.file_number),
+            location.byte_offset + u64::from(location.len) / 2,
+            4
+        ));
         let ranges = fixture.full_ranges();
         for (range, mut digest) in ranges.iter().zip(fixture.run_digests(&ranges).0) {
             let (expected, damaged_at) = fixture.expected_digest(range, Some(location));
-            assert_eq!(digest.damaged.take().map(|(damaged_offset, _)| damaged_offset), damaged_at, "seed {seed}: {range:?}");
+            assert_eq!(
+                digest.damaged.take().map(|(damaged_offset, _)| damaged_offset),
+                damaged_at,
+                "seed {seed}: {range:?}"
+            );
             assert_eq!(digest, expected, "seed {seed}: {range:?}");
         }
     }

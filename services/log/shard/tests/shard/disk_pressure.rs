@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::node::{LOCAL_ORIGIN, SimNode, NodeProcess, STREAM, partition_in_shard, build_publish, runtime};
+use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
 use meridian_shard::{CleanerConfig, DiskFullPolicy, EarlyDrop, LaneRetention, Publish, RetentionLookup};
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId};
 
@@ -90,12 +90,8 @@ fn drops_oldest_events_but_not_from_streams_without_retention() {
         let cleaner = tokio::spawn({
             let early_dropped_events = early_dropped_events.clone();
             let on_report = move |report: meridian_shard::CleanupReport| {
-                assert!(
-                    report
-                        .early_drops
-                        .iter()
-                        .all(|deleted| deleted.lane.stream == STREAM && deleted.first_received_at <= deleted.last_received_at)
-                );
+                assert!(report.early_drops.iter().all(|deleted| deleted.lane.stream == STREAM
+                    && deleted.first_received_at <= deleted.last_received_at));
                 early_dropped_events
                     .fetch_add(report.early_drops.iter().map(EarlyDrop::events).sum(), Ordering::Relaxed);
             };
@@ -115,7 +111,8 @@ fn drops_oldest_events_but_not_from_streams_without_retention() {
             }
         }
         let deleted = || lanes.map(|lane| lane_bounds(&process, lane).0.0).iter().sum::<u64>();
-        wait_until("all that went is counted", || early_dropped_events.load(Ordering::Relaxed) == deleted()).await;
+        wait_until("all that went is counted", || early_dropped_events.load(Ordering::Relaxed) == deleted())
+            .await;
         cleaner.abort();
         assert_eq!(lane_bounds(&process, archive_lane), (Offset::ZERO, Offset(BATCH_COUNT as u64 / 5)));
         let [(first_start, end), (second_start, _)] = lanes.map(|lane| lane_bounds(&process, lane));
@@ -144,8 +141,9 @@ fn does_not_drop_unmirrored_events_early() {
         let (host, mirrored_seq) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
         let cleaner = tokio::spawn({
             let mirrored_seq = mirrored_seq.clone();
-            let policy =
-                DiskFullPolicy::DropOldest(Arc::new(move |_| Some(Seq(mirrored_seq.load(Ordering::Relaxed)))));
+            let policy = DiskFullPolicy::DropOldest(Arc::new(move |_| {
+                Some(Seq(mirrored_seq.load(Ordering::Relaxed)))
+            }));
             async move { host.run_cleaner(FAST_CLEANER, one_year_retention(), policy, |_| {}).await }
         });
         let lane = lane(STREAM, partition_in_shard(0));
@@ -197,7 +195,10 @@ fn completely_full_disk_recovers_after_trim() {
             let cleaner = tokio::spawn(async move {
                 host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
             });
-            wait_until("publishing resumes", || stored_batches.load(Ordering::Relaxed) > batches_when_full + 20).await;
+            wait_until("publishing resumes", || {
+                stored_batches.load(Ordering::Relaxed) > batches_when_full + 20
+            })
+            .await;
             wait_until("there is room again", || !process.host.is_full()).await;
             cleaner.abort();
         };

@@ -5,8 +5,8 @@
 //! detect them.
 
 use crate::node::{
-    LOCAL_ORIGIN, MIRROR_SHARD, SimNode, NodeProcess, SHARD_COUNT, STREAM, local_shard, origin_frames, partition_in_shard,
-    build_publish, runtime,
+    LOCAL_ORIGIN, MIRROR_SHARD, NodeProcess, SHARD_COUNT, STREAM, SimNode, build_publish, local_shard,
+    origin_frames, partition_in_shard, runtime,
 };
 use bytes::Bytes;
 use meridian_batch::stamped;
@@ -80,16 +80,19 @@ fn acknowledged_batches_survive_crashes_at_same_offsets() {
     }
     println!("{coverage:?}");
     if count >= SEED_COUNT {
-        let frequent_counts = [coverage.acknowledged_batches, coverage.duplicate_acks, coverage.replayed_frames];
+        let frequent_counts =
+            [coverage.acknowledged_batches, coverage.duplicate_acks, coverage.replayed_frames];
         assert!(frequent_counts.into_iter().all(|occurrences| occurrences > count), "{coverage:?}");
-        let rare_counts = [coverage.crashed_mid_workload, coverage.in_doubt_and_stored, coverage.in_doubt_and_lost];
+        let rare_counts =
+            [coverage.crashed_mid_workload, coverage.in_doubt_and_stored, coverage.in_doubt_and_lost];
         assert!(rare_counts.into_iter().all(|occurrences| occurrences > count / 10), "{coverage:?}");
     }
 }
 
 impl Simulation {
     fn new(seed: u64, coverage: Coverage) -> Self {
-        let batches_by_partition = (0..SHARD_COUNT).map(|shard_no| (partition_in_shard(shard_no), Vec::new())).collect();
+        let batches_by_partition =
+            (0..SHARD_COUNT).map(|shard_no| (partition_in_shard(shard_no), Vec::new())).collect();
         Self {
             seed,
             rng: Rng::seed_from_u64(seed),
@@ -113,12 +116,7 @@ impl Simulation {
             let process = self.node.start()?;
             self.coverage.replayed_frames +=
                 process.recovery.shards.values().map(|shard| shard.frames.len() as u64).sum::<u64>();
-            assert!(
-                process.recovery.damage.is_empty(),
-                "seed {}: {:?}",
-                self.seed,
-                process.recovery.damage
-            );
+            assert!(process.recovery.damage.is_empty(), "seed {}: {:?}", self.seed, process.recovery.damage);
             if self.run_workload(&process).await.is_none() {
                 self.coverage.crashed_mid_workload += 1;
                 assert!(inject_faults, "seed {}: a disk that works", self.seed);
@@ -190,7 +188,8 @@ impl Simulation {
                 .host
                 .local_shard(STREAM, self.batches_by_partition[partition_index].0)
                 .expect("the local shard should be open");
-            let first_in_doubt = self.batches_by_partition[partition_index].1.iter().position(|sent| sent.ack.is_none());
+            let first_in_doubt =
+                self.batches_by_partition[partition_index].1.iter().position(|sent| sent.ack.is_none());
             let first_in_doubt = first_in_doubt.unwrap_or(self.batches_by_partition[partition_index].1.len());
             // Retry only a producer's last five batches, because the shard deduplicates no older ones.
             for index in first_in_doubt.saturating_sub(5)..first_in_doubt {
@@ -218,7 +217,8 @@ impl Simulation {
                 } else {
                     self.coverage.in_doubt_and_lost += 1;
                 }
-                self.batches_by_partition[partition_index].1[index].ack = Some(Ack { is_duplicate: false, ..ack });
+                self.batches_by_partition[partition_index].1[index].ack =
+                    Some(Ack { is_duplicate: false, ..ack });
             }
         }
         Some(())
@@ -260,7 +260,11 @@ impl Simulation {
                 let ack = sent.ack.expect("every batch should be acknowledged");
                 let position = (header.base_offset, header.seq, header.hlc);
                 assert_eq!(position, (ack.base_offset, ack.seq, ack.hlc), "seed {seed}: {lane}");
-                assert_eq!((header.base_offset, header.events), (next_offset, sent.publish.event_count), "seed {seed}");
+                assert_eq!(
+                    (header.base_offset, header.events),
+                    (next_offset, sent.publish.event_count),
+                    "seed {seed}"
+                );
                 let bytes = stamped(
                     Bytes::copy_from_slice(&sent.publish.batch),
                     header.base_offset,
@@ -272,7 +276,11 @@ impl Simulation {
             if let Some(index) = stored_frames.len().checked_sub(1) {
                 let middle_header = &stored_frames[index / 2].header;
                 let tail = self.unless_crashed(read_lane_from(&reader, lane, middle_header.base_offset))?;
-                assert!(tail == stored_frames[index / 2..], "seed {seed}: {lane} from {}", middle_header.base_offset);
+                assert!(
+                    tail == stored_frames[index / 2..],
+                    "seed {seed}: {lane} from {}",
+                    middle_header.base_offset
+                );
             }
             let digest = self.unless_crashed(digest_of_lane(&reader, lane))?;
             if digest.damaged.is_some() && self.node.disk.crashed() {
@@ -280,7 +288,11 @@ impl Simulation {
             }
             let expected = digest_of(&stored_frames);
             assert_eq!((digest.blake3, digest.damaged), (expected, None), "seed {seed}: {lane}");
-            assert_eq!((digest.events, digest.frames), (next_offset.0, stored_frames.len() as u64), "seed {seed}: {lane}");
+            assert_eq!(
+                (digest.events, digest.frames),
+                (next_offset.0, stored_frames.len() as u64),
+                "seed {seed}: {lane}"
+            );
         }
         for shard in process.host.all_shards() {
             let progress = shard.progress();
@@ -308,7 +320,10 @@ impl Simulation {
                     log == self.origin_frames[..log.len()],
                     "seed {seed}: a copy is a prefix, byte for byte"
                 );
-                assert!(progress.appended >= self.durable_mirror_seq, "seed {seed}: what was durable is there");
+                assert!(
+                    progress.appended >= self.durable_mirror_seq,
+                    "seed {seed}: what was durable is there"
+                );
             } else {
                 assert_eq!(log[0].header.kind, FrameKind::EpochStart, "seed {seed}");
             }
@@ -464,19 +479,32 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
         fixture.reopen(async |fixture, process| {
             let shard = process.host.get(local_shard(damaged_shard as u16)).expect("a shard");
             let progress = shard.progress();
-            assert_eq!((progress.is_damaged, progress.is_ready), (!index_flushed, index_flushed), "seed {seed}");
+            assert_eq!(
+                (progress.is_damaged, progress.is_ready),
+                (!index_flushed, index_flushed),
+                "seed {seed}"
+            );
             assert_eq!(shard.quarantine_counts(), (u64::from(index_flushed), 0), "seed {seed}");
             let response = fixture.publish(process, damaged_shard).await;
             if index_flushed {
                 // The damaged frame was already applied, so the log end is known and appends continue.
                 let before_damage = fixture.acks[damaged_shard].last().expect("some").base_offset;
-                assert_eq!(response.expect("an acknowledgement").base_offset, before_damage.plus(2), "seed {seed}");
+                assert_eq!(
+                    response.expect("an acknowledgement").base_offset,
+                    before_damage.plus(2),
+                    "seed {seed}"
+                );
             } else {
                 assert_eq!(response, Err(PublishError::Rejected(Rejection::Damaged)), "seed {seed}");
             }
-            let ack = fixture.publish(process, healthy_shard).await.unwrap_or_else(|e| panic!("seed {seed}: {e}"));
+            let ack =
+                fixture.publish(process, healthy_shard).await.unwrap_or_else(|e| panic!("seed {seed}: {e}"));
             let before_damage = fixture.acks[healthy_shard].last().expect("some");
-            assert_eq!(ack.base_offset, before_damage.base_offset.plus(2), "seed {seed}: the other shard continues");
+            assert_eq!(
+                ack.base_offset,
+                before_damage.base_offset.plus(2),
+                "seed {seed}: the other shard continues"
+            );
 
             let reader = process.host.reader();
             wait_for_location(process, local_shard(healthy_shard as u16), ack.seq).await;
@@ -496,13 +524,17 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
                 assert_eq!(digest.events, damaged_offset.0, "seed {seed}: the digest covers what is before");
                 assert!(read_result.is_err(), "seed {seed}: what is damaged is never served");
                 if damaged_offset > Offset::ZERO {
-                    let before_damage =
-                        reader.lane_frames(lane(damaged_shard), Offset::ZERO, 1 << 20).expect("the first").frames;
+                    let before_damage = reader
+                        .lane_frames(lane(damaged_shard), Offset::ZERO, 1 << 20)
+                        .expect("the first")
+                        .frames;
                     let events: u64 = before_damage.iter().map(|frame| u64::from(frame.header.events)).sum();
                     assert_eq!(events, damaged_offset.0, "seed {seed}: what is before it is");
                 }
-                let later_frames =
-                    reader.lane_frames(lane(damaged_shard), damaged_offset.plus(2), 1).expect("the next").frames;
+                let later_frames = reader
+                    .lane_frames(lane(damaged_shard), damaged_offset.plus(2), 1)
+                    .expect("the next")
+                    .frames;
                 assert_eq!(
                     later_frames[0].header.base_offset,
                     damaged_offset.plus(2),
@@ -536,7 +568,10 @@ fn flushes_index_early_under_heavy_writes() {
         let has_replay_point =
             |process: &NodeProcess| ReplayPoint::load(&process.index).expect("an index").is_some();
         while !has_replay_point(&process) {
-            shard.publish(build_publish(partition, batches_written, 1, 8 << 10)).await.expect("an acknowledgement");
+            shard
+                .publish(build_publish(partition, batches_written, 1, 8 << 10))
+                .await
+                .expect("an acknowledgement");
             batches_written += 1;
             assert!(batches_written < 10_000, "nothing is flushed");
         }
@@ -599,7 +634,11 @@ fn recheck_releases_only_intact_frames_from_quarantine() {
                 assert_eq!(reader.recheck(&range), seq != damaged_seq, "seed {seed}: frame {seq}");
             }
             assert_eq!(reader.quarantine().first_damaged_per_shard(), [(shard, damaged_seq)], "seed {seed}");
-            assert_eq!(reader.quarantine().damaged_and_repaired_counts(shard), (1, 0), "seed {seed}: nothing was stored again");
+            assert_eq!(
+                reader.quarantine().damaged_and_repaired_counts(shard),
+                (1, 0),
+                "seed {seed}: nothing was stored again"
+            );
         });
     }
 }
@@ -716,7 +755,11 @@ fn mirror_refetches_lost_log_end() {
                         .await
                 );
                 let last_seq = part.last().expect("some").header.seq;
-                mirror.watch_progress().wait_for(|progress| progress.applied >= last_seq).await.expect("a task");
+                mirror
+                    .watch_progress()
+                    .wait_for(|progress| progress.applied >= last_seq)
+                    .await
+                    .expect("a task");
             }
             let location = process.index.location(MIRROR_SHARD, Seq(7)).expect("an index").expect("a place");
             (process, location)
@@ -728,15 +771,17 @@ fn mirror_refetches_lost_log_end() {
             let round_start_byte = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
             node.disk.zero(&file_name(location.file_number), round_start_byte, BLOCK_BYTES as u64);
         } else {
-            node.disk.flip_bits(&file_name(location.file_number), location.byte_offset + FRAME_HEADER_BYTES as u64 + 7, 1);
+            node.disk.flip_bits(
+                &file_name(location.file_number),
+                location.byte_offset + FRAME_HEADER_BYTES as u64 + 7,
+                1,
+            );
         }
 
         let rt = runtime();
         let process = rt.block_on(async {
             let process = node.start().expect("the disk should work");
-            assert!(
-                process.recovery.has_hidden_entries == zero_round && !process.recovery.damage.is_empty()
-            );
+            assert!(process.recovery.has_hidden_entries == zero_round && !process.recovery.damage.is_empty());
             let mirror = process.host.get(MIRROR_SHARD).expect("a copy");
             mirror.watch_progress().wait_for(|progress| progress.is_ready).await.expect("a task");
             // The mirror must refetch from frame 7 in a new leader epoch, so that refetched frames are not confused
@@ -767,7 +812,9 @@ fn mirror_refetches_lost_log_end() {
             let process = node.start().expect("the disk should work");
             let recovered = &process.recovery.shards[&MIRROR_SHARD];
             assert!(
-                recovered.doubt_from.is_none() && recovered.unsure_from.is_none() && recovered.missing_seqs.is_empty(),
+                recovered.doubt_from.is_none()
+                    && recovered.unsure_from.is_none()
+                    && recovered.missing_seqs.is_empty(),
                 "{recovered:?}"
             );
             let mirror = process.host.get(MIRROR_SHARD).expect("a copy");

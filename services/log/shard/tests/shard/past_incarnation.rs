@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use crate::node::{LOCAL_ORIGIN, SimNode, NodeProcess, STREAM, local_shard, partition_in_shard, build_publish, runtime};
+use crate::node::{
+    LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime,
+};
 use meridian_storage::{Frame, PowerLoss};
 use meridian_types::{Incarnation, Origin, Seq, ShardId, ShardNo};
 
@@ -13,7 +15,8 @@ const NEXT_ORIGIN: Origin = Origin { incarnation: Incarnation(2), ..LOCAL_ORIGIN
 
 /// Publishes batches `from..to`, each of two events, to shard 0.
 async fn publish_batches(process: &NodeProcess, first_batch: i32, end_batch: i32) {
-    let shard = process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
+    let shard =
+        process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
     for batch_index in first_batch..end_batch {
         shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 10)).await.expect("an ack");
     }
@@ -100,7 +103,8 @@ fn persists_applied_mark_when_idle() {
         let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         publish_batches(&process, 0, 1).await;
-        let mut watch = process.host.get(local_shard(0)).expect("the local shard should be open").watch_progress();
+        let mut watch =
+            process.host.get(local_shard(0)).expect("the local shard should be open").watch_progress();
         watch.wait_for(|progress| progress.persisted_applied == Seq(2)).await.expect("a task");
         process
     });
@@ -111,8 +115,11 @@ fn persists_applied_mark_when_idle() {
     let runtime = self::runtime();
     runtime.block_on(async {
         let process = node.start().expect("the disk should work");
-        let mut watch =
-            process.host.get(local_shard(0)).expect("the past incarnation's shard should be open").watch_progress();
+        let mut watch = process
+            .host
+            .get(local_shard(0))
+            .expect("the past incarnation's shard should be open")
+            .watch_progress();
         let applied = watch.wait_for(|progress| progress.applied == Seq(2)).await;
         applied.expect("the epoch start and one batch should be applied");
     });

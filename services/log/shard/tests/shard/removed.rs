@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::{SimNode, STREAM, local_shard, partition_in_shard, build_publish, runtime};
+use crate::node::{STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime};
 use meridian_shard::{Election, Placement, ReplicaSet, SoleReplica};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, SetVersion, ShardId};
 
@@ -41,7 +41,8 @@ fn removed_replica_truncates_unapplied_frames_and_restarts_cleanly() {
         let process = node.start().expect("the disk should work");
         let shard = process.host.get(local_shard(0)).expect("the local shard should be open");
         let mut watch = shard.watch_progress();
-        let leader_progress = watch.wait_for(|shard| shard.leader_epoch.is_some() && shard.appended == Seq(4)).await;
+        let leader_progress =
+            watch.wait_for(|shard| shard.leader_epoch.is_some() && shard.appended == Seq(4)).await;
         let promised_epoch = leader_progress.expect("a task").promised_epoch;
         let frame_location = || process.index.location(local_shard(0), Seq(3)).expect("an index");
         let old_location = frame_location();

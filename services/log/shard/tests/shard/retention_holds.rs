@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::node::{LOCAL_ORIGIN, SimNode, NodeProcess, STREAM, partition_in_shard, build_publish, runtime};
+use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
 use meridian_shard::{CleanerConfig, DiskFullPolicy, LaneRetention, RetentionLookup};
 use meridian_types::{Cursor, Lane, Offset, Seq};
 
@@ -17,8 +17,10 @@ const FAST_CLEANER: CleanerConfig = CleanerConfig {
 
 /// Runs the cleaner until the lane starts at `expected_start`, and for ten more passes.
 async fn clean_until(process: &NodeProcess, retention: LaneRetention, expected_start: Offset) {
-    let (lane, host) =
-        (Lane { stream: STREAM, partition: partition_in_shard(0), origin: LOCAL_ORIGIN }, process.host.clone());
+    let (lane, host) = (
+        Lane { stream: STREAM, partition: partition_in_shard(0), origin: LOCAL_ORIGIN },
+        process.host.clone(),
+    );
     let retention: RetentionLookup = Arc::new(move |_| Some(retention.clone()));
     let passes = Arc::new(AtomicU64::new(0));
     let pass_counter = passes.clone();
@@ -50,14 +52,19 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
         let shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         for batch_index in 0..100 {
-            let ack = shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 100)).await.expect("an ack");
+            let ack = shard
+                .publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 100))
+                .await
+                .expect("an ack");
             assert_eq!(ack.seq, Seq(2 + batch_index as u64), "behind the frame that began the leadership");
         }
         // Other regions have mirrored the first ten batches.
         let mirrored_seq = Arc::new(AtomicU64::new(11));
         let shared_mark = mirrored_seq.clone();
         let reader = process.host.reader();
-        reader.retention_holds().set_policy(Arc::new(move |_| Some(Seq(shared_mark.load(Ordering::Relaxed)))), 1 << 20);
+        reader
+            .retention_holds()
+            .set_policy(Arc::new(move |_| Some(Seq(shared_mark.load(Ordering::Relaxed)))), 1 << 20);
         let expire_all = LaneRetention { max_age: Some(Duration::ZERO), ..LaneRetention::default() };
         clean_until(&process, expire_all.clone(), Offset(20)).await;
         assert!(reader.retention_holds().held_bytes() > 90 * 200);
@@ -65,8 +72,12 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
         clean_until(&process, expire_all.clone(), Offset(60)).await;
         let mut trim_cursor = Cursor::start(STREAM);
         trim_cursor.set(LOCAL_ORIGIN, partition_in_shard(0), Offset(100));
-        clean_until(&process, LaneRetention { trimmed_to: Some(trim_cursor), ..expire_all.clone() }, Offset(100))
-            .await;
+        clean_until(
+            &process,
+            LaneRetention { trimmed_to: Some(trim_cursor), ..expire_all.clone() },
+            Offset(100),
+        )
+        .await;
         mirrored_seq.store(u64::MAX, Ordering::Relaxed);
         clean_until(&process, expire_all, Offset(200)).await;
         process

@@ -93,7 +93,9 @@ impl IoModeSelector {
             return None;
         }
         let mb_per_sec = |mode| {
-            bytes as f64 / (comparison.cost(mode).trimmed_mean() * weighted_bytes).max(f64::MIN_POSITIVE) / 1e6
+            bytes as f64
+                / (comparison.cost(mode).trimmed_mean() * weighted_bytes).max(f64::MIN_POSITIVE)
+                / 1e6
         };
         let mode = comparison.preferred_mode;
         Some(ModeChange {
@@ -129,7 +131,8 @@ impl IoMode {
 impl ModeComparison {
     fn choose(&mut self) -> IoMode {
         self.rounds_since_probe += 1;
-        let (preferred_cost, other_cost) = (self.cost(self.preferred_mode), self.cost(self.preferred_mode.other()));
+        let (preferred_cost, other_cost) =
+            (self.cost(self.preferred_mode), self.cost(self.preferred_mode.other()));
         let probe_interval = if other_cost.has_enough_samples() && preferred_cost.has_enough_samples() {
             PROBE_INTERVAL_ROUNDS * (other_cost.trimmed_mean() / preferred_cost.trimmed_mean()).max(1.0)
         } else {
@@ -144,7 +147,8 @@ impl ModeComparison {
 
     /// Updates the preferred mode. Returns whether there is a change to report.
     fn update_preferred_mode(&mut self) -> bool {
-        let (preferred_cost, other_cost) = (self.cost(self.preferred_mode), self.cost(self.preferred_mode.other()));
+        let (preferred_cost, other_cost) =
+            (self.cost(self.preferred_mode), self.cost(self.preferred_mode.other()));
         if !preferred_cost.has_enough_samples() || !other_cost.has_enough_samples() {
             return false;
         }
@@ -224,7 +228,9 @@ mod tests {
 
     #[test]
     fn selects_faster_mode_for_each_disk() {
-        for (direct_mb_per_sec, buffered_mb_per_sec) in [(400.0, 1180.0), (1180.0, 400.0), (900.0, 1100.0), (3000.0, 100.0)] {
+        for (direct_mb_per_sec, buffered_mb_per_sec) in
+            [(400.0, 1180.0), (1180.0, 400.0), (900.0, 1100.0), (3000.0, 100.0)]
+        {
             let disk = ModelDisk { direct_mb_per_sec, buffered_mb_per_sec };
             for bytes in [4096, MAX_SMALL_ROUND_BYTES, MAX_SMALL_ROUND_BYTES + 1, 4 << 20] {
                 let mut selector = IoModeSelector::default();
@@ -234,7 +240,10 @@ mod tests {
                     disk.write_time(IoMode::Direct, bytes).min(disk.write_time(IoMode::Buffered, bytes))
                         * 2_000;
                 let ratio = total_time.as_secs_f64() / optimal_time.as_secs_f64();
-                assert!(ratio < 1.05, "{direct_mb_per_sec} and {buffered_mb_per_sec} MB/s, {bytes} bytes: {ratio} of the best");
+                assert!(
+                    ratio < 1.05,
+                    "{direct_mb_per_sec} and {buffered_mb_per_sec} MB/s, {bytes} bytes: {ratio} of the best"
+                );
             }
         }
     }
@@ -242,8 +251,10 @@ mod tests {
     #[test]
     fn adapts_when_disk_performance_changes() {
         let mut selector = IoModeSelector::default();
-        let (initial_disk, changed_disk) =
-            (ModelDisk { direct_mb_per_sec: 400.0, buffered_mb_per_sec: 1180.0 }, ModelDisk { direct_mb_per_sec: 1000.0, buffered_mb_per_sec: 300.0 });
+        let (initial_disk, changed_disk) = (
+            ModelDisk { direct_mb_per_sec: 400.0, buffered_mb_per_sec: 1180.0 },
+            ModelDisk { direct_mb_per_sec: 1000.0, buffered_mb_per_sec: 300.0 },
+        );
         initial_disk.write(&mut selector, 1 << 20, 1_000);
         changed_disk.write(&mut selector, 1 << 20, 3_000);
         let (_, direct) = changed_disk.write(&mut selector, 1 << 20, 1_000);

@@ -38,7 +38,8 @@ impl RealDisk {
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         let dir = dir.as_ref().to_path_buf();
         fs::create_dir_all(&dir)?;
-        let lock_file = OpenOptions::new().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))?;
+        let lock_file =
+            OpenOptions::new().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))?;
         lock_file.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::new(
                 io::ErrorKind::WouldBlock,
@@ -83,7 +84,13 @@ impl RealDisk {
         };
         let round_timer =
             mode_selector.map(|mode_selector| RoundTimer { mode_selector, unsynced_write: Mutex::default() });
-        Ok(Arc::new(RealFile { data_dir: Arc::clone(&self.data_dir), path, file, direct_writer, round_timer }))
+        Ok(Arc::new(RealFile {
+            data_dir: Arc::clone(&self.data_dir),
+            path,
+            file,
+            direct_writer,
+            round_timer,
+        }))
     }
 
     pub fn dir(&self) -> &Path {
@@ -345,7 +352,8 @@ impl DiskFile for RealFile {
             mode = timer.mode_selector.lock().choose(bytes.len());
             *timer.unsynced_write.lock() = Some((mode, bytes.len(), Instant::now()));
         }
-        let direct = direct.filter(|_| mode == IoMode::Direct).and_then(|direct| direct.write(bytes, byte_offset));
+        let direct =
+            direct.filter(|_| mode == IoMode::Direct).and_then(|direct| direct.write(bytes, byte_offset));
         direct.unwrap_or_else(|| self.file.write_all_at(bytes, byte_offset))
     }
 

@@ -235,7 +235,11 @@ impl State {
     }
 
     fn used_bytes(&self) -> u64 {
-        self.file_ids_by_name.values().filter_map(|file| self.files.get(file)).map(|c| c.cached_bytes.len() as u64).sum()
+        self.file_ids_by_name
+            .values()
+            .filter_map(|file| self.files.get(file))
+            .map(|c| c.cached_bytes.len() as u64)
+            .sum()
     }
 
     fn content_mut(&mut self, name: &str) -> Option<&mut FileContent> {

@@ -118,7 +118,8 @@ impl<'a> ApplyRun<'a> {
         if let Some(payload) = &frame.state_rows {
             self.state_rows.add(seq, payload);
         }
-        self.applied_mark = AppliedMark { seq, log_epoch: header.log_epoch, hlc: header.hlc, chain_hash: header.chain_hash };
+        self.applied_mark =
+            AppliedMark { seq, log_epoch: header.log_epoch, hlc: header.hlc, chain_hash: header.chain_hash };
         Ok(())
     }
 

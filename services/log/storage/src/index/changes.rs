@@ -76,7 +76,10 @@ mod tests {
         let changes = LaneChanges::default();
         changes.record_skipped(lane(1), 10..20);
         changes.record_skipped(lane(1), 20..50);
-        assert_eq!((changes.last_skipped_range(lane(1)), changes.last_skipped_range(lane(2))), (Some(10..50), None));
+        assert_eq!(
+            (changes.last_skipped_range(lane(1)), changes.last_skipped_range(lane(2))),
+            (Some(10..50), None)
+        );
         changes.record_skipped(lane(1), 70..80);
         assert_eq!(changes.last_skipped_range(lane(1)), Some(70..80));
     }

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use parking_lot::Mutex;
 
 use super::keys::Family;
-use super::{Batch, Change, Direction, KeyRange, KeyValue, KvError, KeyValuePair};
+use super::{Batch, Change, Direction, KeyRange, KeyValue, KeyValuePair, KvError};
 
 /// An in-memory [`KeyValue`] store whose [`crash`](Self::crash) loses exactly the writes since the last flush.
 #[derive(Debug, Default)]

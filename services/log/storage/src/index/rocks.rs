@@ -17,7 +17,7 @@ use rustix::process::{Pid, setpriority_process};
 
 use super::keys::{FORMAT_KEY, Family, LATEST_FORMAT, StoredFormat};
 use super::kv::Operation;
-use super::{Batch, Change, Direction, KeyRange, KeyValue, KvError, KeyValuePair};
+use super::{Batch, Change, Direction, KeyRange, KeyValue, KeyValuePair, KvError};
 use crate::disk::DirectoryMovedError;
 use crate::priority::BACKGROUND_NICE;
 
@@ -37,7 +37,12 @@ pub struct RocksConfig {
 impl Default for RocksConfig {
     /// 32 MiB of cache, 32 MiB of memtables, 2 threads, 256 files.
     fn default() -> Self {
-        Self { block_cache_bytes: 32 << 20, memtable_bytes: 32 << 20, background_jobs: 2, max_open_files: 256 }
+        Self {
+            block_cache_bytes: 32 << 20,
+            memtable_bytes: 32 << 20,
+            background_jobs: 2,
+            max_open_files: 256,
+        }
     }
 }
 
@@ -109,7 +114,8 @@ impl RocksKeyValue {
     }
 
     fn family(&self, family: Family) -> Result<&ColumnFamily, KvError> {
-        let missing_family_error = || KvError::Damaged { detail: format!("no column family {}", family.name()) };
+        let missing_family_error =
+            || KvError::Damaged { detail: format!("no column family {}", family.name()) };
         self.db.cf_handle(family.name()).ok_or_else(missing_family_error)
     }
 
@@ -282,7 +288,8 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Result
     table.set_bloom_filter(10.0, false);
     // Rows of a shard or lane arrive in key order, so an insert hint avoids a memtable search for each. The bindings
     // have no setter for this option.
-    let insert_hint_option = format!("memtable_insert_with_hint_prefix_extractor=fixed:{}", family.prefix_bytes());
+    let insert_hint_option =
+        format!("memtable_insert_with_hint_prefix_extractor=fixed:{}", family.prefix_bytes());
     let mut options = Options::default().get_options_from_string(&insert_hint_option)?;
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
@@ -379,8 +386,9 @@ mod tests {
             .expect("RocksDB should have flushed automatically");
         let last_batch_number = u32::from_le_bytes(last_batch_number.try_into().expect("four bytes"));
         let rows = kv.scan(Family::Places, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan");
-        let expected: Vec<KeyValuePair> =
-            (0..=last_batch_number).map(|number| (number.to_be_bytes().to_vec(), vec![number as u8; 200])).collect();
+        let expected: Vec<KeyValuePair> = (0..=last_batch_number)
+            .map(|number| (number.to_be_bytes().to_vec(), vec![number as u8; 200]))
+            .collect();
         assert!(rows == expected, "mark {last_batch_number}, but {} rows", rows.len());
     }
 
@@ -462,7 +470,10 @@ mod tests {
     }
 
     fn sst_paths(dir: &Path) -> Vec<PathBuf> {
-        read_dir_contents(dir).into_keys().filter(|path| path.extension().is_some_and(|ext| ext == "sst")).collect()
+        read_dir_contents(dir)
+            .into_keys()
+            .filter(|path| path.extension().is_some_and(|ext| ext == "sst"))
+            .collect()
     }
 
     #[test]

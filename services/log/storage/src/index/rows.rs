@@ -589,7 +589,10 @@ mod tests {
         assert_eq!(OffsetsRow::decode(&offset), Ok(OffsetsRow { shard_no: ShardNo(0x5566), frames }));
         for (value, is_offsets_row) in [(&location, false), (&offset, true)] {
             for len in 0..value.len() {
-                assert_eq!(LocationsRow::decode(&value[..len]).is_ok(), is_offsets_row && len == location.len());
+                assert_eq!(
+                    LocationsRow::decode(&value[..len]).is_ok(),
+                    is_offsets_row && len == location.len()
+                );
                 assert!(OffsetsRow::decode(&value[..len]).is_err());
             }
         }

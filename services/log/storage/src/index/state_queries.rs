@@ -25,7 +25,9 @@ impl Index {
         let (key_prefix, shard_prefix_len) = (row_key(shard, prefix), row_key(shard, &[]).len());
         let range = match after_key {
             // Appending a zero byte gives the smallest key after `after_key`.
-            Some(after_key) => KeyRange::prefix_from(&key_prefix, &[&row_key(shard, after_key)[..], &[0]].concat()),
+            Some(after_key) => {
+                KeyRange::prefix_from(&key_prefix, &[&row_key(shard, after_key)[..], &[0]].concat())
+            }
             None => KeyRange::prefix(&key_prefix),
         };
         let pairs = self.kv.scan(Family::Cursors, &range, Direction::Forward, limit)?;
@@ -159,7 +161,9 @@ mod tests {
 
         let replica = index();
         apply(&replica, &log[..1]);
-        replica.skip_dropped_run(SHARD, &DroppedRun::new(&log[1].header, Timestamp(0)), location(&log[1])).unwrap();
+        replica
+            .skip_dropped_run(SHARD, &DroppedRun::new(&log[1].header, Timestamp(0)), location(&log[1]))
+            .unwrap();
         assert_eq!(rows(&replica).len(), 3, "the replica skipped the deletion");
         apply(&replica, &log[2..]);
         assert_eq!(rows(&replica), expected);

@@ -109,7 +109,9 @@ fn purge(
                 batch.delete(Family::Cursors, full_key.clone());
             }
         }
-        let Some((last_key, _)) = pairs.last().filter(|_| pairs.len() == PURGE_BATCH_ROWS) else { return Ok(()) };
+        let Some((last_key, _)) = pairs.last().filter(|_| pairs.len() == PURGE_BATCH_ROWS) else {
+            return Ok(());
+        };
         range = KeyRange::prefix_from(&prefix, &[&last_key[..], &[0]].concat());
     }
 }

@@ -24,10 +24,14 @@ impl Index {
         to: Offset,
     ) -> Result<TransactionStatuses, IndexError> {
         // Read open transactions first, so that one which ends concurrently appears in both lists instead of neither.
-        let mut statuses =
-            TransactionStatuses { open_transactions: read_open_row(&*self.kv, lane)?.open_transactions, aborted_transactions: Vec::new() };
-        let mut range =
-            KeyRange::prefix_from(&keys::aborted_prefix(lane), &keys::aborted_transaction(lane, from, ProducerId(0)));
+        let mut statuses = TransactionStatuses {
+            open_transactions: read_open_row(&*self.kv, lane)?.open_transactions,
+            aborted_transactions: Vec::new(),
+        };
+        let mut range = KeyRange::prefix_from(
+            &keys::aborted_prefix(lane),
+            &keys::aborted_transaction(lane, from, ProducerId(0)),
+        );
         loop {
             let rows = self.scan_rows::<AbortedRow, _>(
                 &range,
@@ -144,7 +148,9 @@ mod tests {
     fn apply(index: &Index, from: u64, steps: &[TransactionStep]) {
         let (mut updates, mut batch) = (TransactionUpdates::default(), Batch::default());
         for (offset, step) in (from..).zip(steps) {
-            updates.add(&*index.kv, (Lane::default(), Offset(offset), Hlc(offset)), *step, &mut batch).unwrap();
+            updates
+                .add(&*index.kv, (Lane::default(), Offset(offset), Hlc(offset)), *step, &mut batch)
+                .unwrap();
         }
         updates.write(&mut batch);
         index.kv.write(batch).unwrap();
@@ -238,7 +244,8 @@ mod tests {
             started_at: Hlc(4),
         };
         let number = |number: u64| number.to_le_bytes().to_vec();
-        let row = OpenTransactionsRow { open_transactions: vec![open], recent_markers: vec![(ProducerId(5), 6)] };
+        let row =
+            OpenTransactionsRow { open_transactions: vec![open], recent_markers: vec![(ProducerId(5), 6)] };
         let bytes = [
             vec![1, 1, 0, 0, 0],
             number(1),

@@ -110,12 +110,18 @@ impl TransactionUpdates {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(vacant) => vacant.insert(read_open_row(kv, lane)?),
         };
-        let index =
-            |row: &OpenTransactionsRow, producer| row.open_transactions.iter().position(|open| open.producer == producer);
+        let index = |row: &OpenTransactionsRow, producer| {
+            row.open_transactions.iter().position(|open| open.producer == producer)
+        };
         match step {
             TransactionStep::Events(producer, epoch) => {
                 if index(row, producer).is_none() {
-                    row.open_transactions.push(OpenTransaction { producer, epoch, first_offset: offset, started_at });
+                    row.open_transactions.push(OpenTransaction {
+                        producer,
+                        epoch,
+                        first_offset: offset,
+                        started_at,
+                    });
                 }
             }
             TransactionStep::End { producer, number, .. }
@@ -164,7 +170,11 @@ impl TransactionStatuses {
         match self.aborted_transactions.iter().find(covers_batch) {
             Some((.., row)) if row.is_unknown => TransactionStatus::Unknown,
             Some(_) => TransactionStatus::Aborted,
-            None if self.open_transactions.iter().any(|open| open.producer == producer && open.first_offset <= base_offset) => {
+            None if self
+                .open_transactions
+                .iter()
+                .any(|open| open.producer == producer && open.first_offset <= base_offset) =>
+            {
                 TransactionStatus::Open
             }
             None => TransactionStatus::Committed,

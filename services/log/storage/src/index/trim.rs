@@ -9,7 +9,7 @@ use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 use super::dead_bytes::DeadBytes;
 use super::keys::{self, COMPACTION_FORMAT, Family};
 use super::rows::{LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, Row, TimeRow};
-use super::typed::{row_frames, lock_stripe};
+use super::typed::{lock_stripe, row_frames};
 use super::{AppliedMark, Batch, Direction, Index, IndexError, KeyRange, LaneState, ProducerState};
 use crate::checkpoint::DroppedEnd;
 use crate::{DroppedRun, FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameLocation};
@@ -91,8 +91,9 @@ impl Index {
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
         for ((_, first_offset), row) in rows {
             let first_offset = Offset(first_offset);
-            let removed_frames: Vec<_> =
-                row_frames(lane, first_offset, &row).take_while(|frame| frame.next_offset() <= before_offset).collect();
+            let removed_frames: Vec<_> = row_frames(lane, first_offset, &row)
+                .take_while(|frame| frame.next_offset() <= before_offset)
+                .collect();
             let Some(last_removed) = removed_frames.last() else {
                 // Advance the start over any gap before this row: those offsets were dropped before this replica could
                 // receive them.
@@ -109,8 +110,10 @@ impl Index {
             state.start = last_removed.next_offset();
             batch.delete(OffsetsRow::FAMILY, keys::offset(lane, first_offset));
             if removed_frames.len() < row.frames.len() {
-                let remaining_row =
-                    OffsetsRow { shard_no: row.shard_no, frames: row.frames[removed_frames.len()..].to_vec() };
+                let remaining_row = OffsetsRow {
+                    shard_no: row.shard_no,
+                    frames: row.frames[removed_frames.len()..].to_vec(),
+                };
                 batch.put(OffsetsRow::FAMILY, keys::offset(lane, state.start), remaining_row.encode());
                 (trim_result.has_more, reached_lane_end) = (false, false);
                 break;
@@ -135,7 +138,11 @@ impl Index {
         for (file, bytes) in dead_bytes {
             let entry = files.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_at: now });
             entry.bytes += bytes;
-            batch.put(Family::Cursors, keys::cursor(keys::DEAD_BYTES_KIND, &file.to_be_bytes()), entry.encode());
+            batch.put(
+                Family::Cursors,
+                keys::cursor(keys::DEAD_BYTES_KIND, &file.to_be_bytes()),
+                entry.encode(),
+            );
         }
     }
 
@@ -170,7 +177,10 @@ impl Index {
         // Each entry is (first seq, last seq, change); sorted by first seq below.
         let mut changes: Vec<(Seq, Seq, FrameChange<'_>)> = Vec::new();
         changes.extend(
-            result.moved_frames.iter().map(|moved| (moved.0.seq, moved.0.last_seq(), FrameChange::Moved(moved))),
+            result
+                .moved_frames
+                .iter()
+                .map(|moved| (moved.0.seq, moved.0.last_seq(), FrameChange::Moved(moved))),
         );
         changes.extend(result.dropped_runs.iter().map(|(run, checkpoint_location)| {
             (run.first_seq(), run.last_seq(), FrameChange::Dropped(*checkpoint_location))
@@ -179,7 +189,9 @@ impl Index {
         let mut offsets: BTreeMap<(Lane, Offset), OffsetsRow> = BTreeMap::new();
         // Bytes of checkpoints in other files that the new checkpoints supersede.
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
-        for group in changes.chunk_by(|prev, next_change| next_change.0.0.saturating_sub(prev.1.0) < MAX_GROUP_SEQ_GAP) {
+        for group in
+            changes.chunk_by(|prev, next_change| next_change.0.0.saturating_sub(prev.1.0) < MAX_GROUP_SEQ_GAP)
+        {
             let (Some(first), Some(last)) = (group.first(), group.last()) else { continue };
             let mut rows = self.load_locations(shard, first.0, last.1)?;
             let old_keys: BTreeSet<Seq> = rows.row_keys.clone();
@@ -189,15 +201,18 @@ impl Index {
                         rows.frames.retain(|seq, (stored_location, _)| {
                             let is_replaced = (*first..=*last).contains(seq);
                             if is_replaced && stored_location.file_number != result.file_number {
-                                *dead_bytes.entry(stored_location.file_number).or_default() += u64::from(stored_location.len);
+                                *dead_bytes.entry(stored_location.file_number).or_default() +=
+                                    u64::from(stored_location.len);
                             }
                             !is_replaced
                         });
                         rows.frames.insert(*first, (*checkpoint_location, Some(*last)));
                     }
                     FrameChange::Moved((header, old_location, new_location)) => {
-                        let Some((stored_location, _)) =
-                            rows.frames.get_mut(first).filter(|(stored_location, _)| stored_location == old_location)
+                        let Some((stored_location, _)) = rows
+                            .frames
+                            .get_mut(first)
+                            .filter(|(stored_location, _)| stored_location == old_location)
                         else {
                             continue;
                         };
@@ -319,7 +334,12 @@ impl Index {
     }
 
     /// Loads every location row that covers a frame in `first_seq..=last_seq`.
-    fn load_locations(&self, shard: ShardId, first_seq: Seq, last_seq: Seq) -> Result<FrameLocations, IndexError> {
+    fn load_locations(
+        &self,
+        shard: ShardId,
+        first_seq: Seq,
+        last_seq: Seq,
+    ) -> Result<FrameLocations, IndexError> {
         let mut locations = FrameLocations::default();
         let mut next_seq = self.locations_row(shard, first_seq)?.map_or(first_seq, |(key, _)| key);
         while next_seq <= last_seq {

@@ -164,7 +164,8 @@ impl Index {
             let existing = self.locations_row(shard, seq)?.filter(|(_, row)| row.checkpoint_end.is_none());
             let Some((row_start, row)) = existing else { return not_applied_error };
             let row = locations.entry(row_start).or_insert(row);
-            let Some(existing) = row_index(seq.0 - row_start.0).and_then(|index| row.locations.get_mut(index))
+            let Some(existing) =
+                row_index(seq.0 - row_start.0).and_then(|index| row.locations.get_mut(index))
             else {
                 return not_applied_error;
             };
@@ -217,10 +218,16 @@ impl Index {
 
     /// Returns the first and last seq of the dropped range that contains `seq`, and the location of its checkpoint.
     /// `None` if the frame was not dropped.
-    pub fn dropped_range(&self, shard: ShardId, seq: Seq) -> Result<Option<(Seq, Seq, FrameLocation)>, IndexError> {
+    pub fn dropped_range(
+        &self,
+        shard: ShardId,
+        seq: Seq,
+    ) -> Result<Option<(Seq, Seq, FrameLocation)>, IndexError> {
         let Some((first_seq, row)) = self.locations_row(shard, seq)? else { return Ok(None) };
-        let run =
-            row.checkpoint_end.zip(row.locations.first()).map(|(last_seq, location)| (first_seq, last_seq, *location));
+        let run = row
+            .checkpoint_end
+            .zip(row.locations.first())
+            .map(|(last_seq, location)| (first_seq, last_seq, *location));
         Ok(run.filter(|(_, last_seq, _)| seq <= *last_seq))
     }
 
@@ -446,7 +453,11 @@ fn write_format(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
 }
 
 /// Iterates over the frames of a row that starts at `first_offset`.
-pub(super) fn row_frames(lane: Lane, first_offset: Offset, row: &OffsetsRow) -> impl Iterator<Item = IndexedFrame> {
+pub(super) fn row_frames(
+    lane: Lane,
+    first_offset: Offset,
+    row: &OffsetsRow,
+) -> impl Iterator<Item = IndexedFrame> {
     let shard = ShardId { origin: lane.origin, no: row.shard_no };
     row.frames.iter().scan(first_offset, move |next_offset, frame| {
         let indexed_frame = IndexedFrame {

@@ -120,7 +120,10 @@ impl VolumeContents {
                 .or(rounds.first().map(|round| round.header.generation)),
             bytes: bytes.len() as u64,
             is_truncated: header.is_some_and(|header| header.len > bytes.len() as u64),
-            used_bytes: rounds.last().map_or(BLOCK_BYTES as u64, ScannedRound::end_byte).min(bytes.len() as u64),
+            used_bytes: rounds
+                .last()
+                .map_or(BLOCK_BYTES as u64, ScannedRound::end_byte)
+                .min(bytes.len() as u64),
             round_range: rounds
                 .first()
                 .zip(rounds.last())

@@ -8,8 +8,8 @@ use meridian_types::{Lane, ShardId};
 
 use crate::index::keys::{FORMAT_KEY, LATEST_FORMAT};
 use crate::index::{
-    AppliedMark, Batch, Direction, Family, Index, IndexError, KeyRange, KeyValue, KvError, LaneState, KeyValuePair,
-    RocksKeyValue,
+    AppliedMark, Batch, Direction, Family, Index, IndexError, KeyRange, KeyValue, KeyValuePair, KvError,
+    LaneState, RocksKeyValue,
 };
 use crate::volume::ReplayPoint;
 

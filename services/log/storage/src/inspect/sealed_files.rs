@@ -120,7 +120,11 @@ impl SealedFilesReport {
                 let kind = DamageKind::Round { number: header.number, frames, hidden };
                 self.damage.push(Damage { file: number, byte_offset: header.byte_offset, kind });
             }
-            end = RoundsEnd { file_number: number, byte_offset: round.end_byte(), next_round: header.number + 1 };
+            end = RoundsEnd {
+                file_number: number,
+                byte_offset: round.end_byte(),
+                next_round: header.number + 1,
+            };
         }
         Some(end)
     }
@@ -128,7 +132,11 @@ impl SealedFilesReport {
     /// Records the rounds `first..next` as lost, if there are any.
     fn record_lost_rounds(&mut self, file: u64, byte_offset: u64, first: u64, next: u64) {
         if first < next {
-            self.damage.push(Damage { file, byte_offset, kind: DamageKind::Rounds { first, last: next - 1 } });
+            self.damage.push(Damage {
+                file,
+                byte_offset,
+                kind: DamageKind::Rounds { first, last: next - 1 },
+            });
         }
     }
 }

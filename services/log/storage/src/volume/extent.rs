@@ -55,9 +55,14 @@ impl Extent {
     }
 
     fn slice(&self, location: FrameLocation) -> Option<Bytes> {
-        let start_in_extent = location.byte_offset.checked_sub(self.byte_offset).filter(|_| location.file_number == self.file_number)?;
+        let start_in_extent = location
+            .byte_offset
+            .checked_sub(self.byte_offset)
+            .filter(|_| location.file_number == self.file_number)?;
         let start_in_extent = usize::try_from(start_in_extent).ok()?;
-        let end_byte = start_in_extent.checked_add(location.len as usize).filter(|end_byte| *end_byte <= self.bytes.len())?;
+        let end_byte = start_in_extent
+            .checked_add(location.len as usize)
+            .filter(|end_byte| *end_byte <= self.bytes.len())?;
         Some(self.bytes.slice(start_in_extent..end_byte))
     }
 }

@@ -42,7 +42,8 @@ impl VolumeFiles {
 
     /// Registers a file whose first `synced_len` bytes are durable.
     pub fn add(&self, number: u64, synced_len: u64) {
-        let file = VolumeFile { number, synced_len: AtomicU64::new(synced_len), cache: Arc::clone(&self.cache) };
+        let file =
+            VolumeFile { number, synced_len: AtomicU64::new(synced_len), cache: Arc::clone(&self.cache) };
         self.by_number.write().insert(number, Arc::new(file));
     }
 

@@ -21,7 +21,7 @@
 //! A released file may be recycled. Its old contents have another generation and count as free space, because the
 //! generation is the file number and numbers are never reused.
 
-use super::released::{MAX_RELEASED_RANGES, ENCODED_RANGE_BYTES, ReleasedFiles};
+use super::released::{ENCODED_RANGE_BYTES, MAX_RELEASED_RANGES, ReleasedFiles};
 use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 use crate::disk::DiskFile;
 use crate::identity::{DISK_FORMAT, Secret};
@@ -29,7 +29,10 @@ use crate::identity::{DISK_FORMAT, Secret};
 /// Format version of headers that list released files.
 const RELEASED_FILES_FORMAT: u32 = 2;
 const RELEASED_RANGES_POSITION: usize = 56;
-const _: () = assert!(RELEASED_RANGES_POSITION + MAX_RELEASED_RANGES * ENCODED_RANGE_BYTES <= HEADER_CRC_POSITION, "all runs have room");
+const _: () = assert!(
+    RELEASED_RANGES_POSITION + MAX_RELEASED_RANGES * ENCODED_RANGE_BYTES <= HEADER_CRC_POSITION,
+    "all runs have room"
+);
 
 /// Number of copies of a header that lists released files.
 const HEADER_COPIES: usize = 2;
@@ -80,7 +83,8 @@ impl FileHeader {
     /// # Errors
     /// See [`FileHeaderError`].
     pub fn find(bytes: &[u8], secret: &Secret, number: u64) -> Result<Self, FileHeaderError> {
-        let mut copies = bytes.chunks(BLOCK_BYTES).take(HEADER_COPIES).map(|block| Self::decode(block, secret));
+        let mut copies =
+            bytes.chunks(BLOCK_BYTES).take(HEADER_COPIES).map(|block| Self::decode(block, secret));
         let is_conclusive = |copy: &Result<Self, FileHeaderError>| match copy {
             Ok(header) => header.number == number,
             Err(error) => *error != FileHeaderError::Damaged,
@@ -103,7 +107,8 @@ impl FileHeader {
         let format = if encoded_ranges.is_empty() { DISK_FORMAT } else { RELEASED_FILES_FORMAT };
         block[8..12].copy_from_slice(&format.to_le_bytes());
         block[48..52].copy_from_slice(&((encoded_ranges.len() / ENCODED_RANGE_BYTES) as u32).to_le_bytes());
-        block[RELEASED_RANGES_POSITION..RELEASED_RANGES_POSITION + encoded_ranges.len()].copy_from_slice(&encoded_ranges);
+        block[RELEASED_RANGES_POSITION..RELEASED_RANGES_POSITION + encoded_ranges.len()]
+            .copy_from_slice(&encoded_ranges);
         block[16..24].copy_from_slice(&self.number.to_le_bytes());
         block[24..32].copy_from_slice(&self.generation.to_le_bytes());
         block[32..40].copy_from_slice(&self.first_round.to_le_bytes());
@@ -134,8 +139,11 @@ impl FileHeader {
                 generation: u64_at(24),
                 first_round: u64_at(32),
                 len: u64_at(40),
-                released_files: ReleasedFiles::decode(&block[RELEASED_RANGES_POSITION..HEADER_CRC_POSITION], u32_at(48) as usize)
-                    .ok_or(FileHeaderError::Damaged)?,
+                released_files: ReleasedFiles::decode(
+                    &block[RELEASED_RANGES_POSITION..HEADER_CRC_POSITION],
+                    u32_at(48) as usize,
+                )
+                .ok_or(FileHeaderError::Damaged)?,
             }),
             newer_format => Err(FileHeaderError::Newer(newer_format)),
         }

@@ -89,7 +89,12 @@ enum Allocation {
 impl FilePool {
     /// Adopts complete spare files of the right size. Deletes the others, including recycled ones that may hold old
     /// events.
-    pub fn open(disk: Arc<dyn Disk>, file_bytes: u64, reserve_bytes: u64, target_spare_files: usize) -> io::Result<Self> {
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        file_bytes: u64,
+        reserve_bytes: u64,
+        target_spare_files: usize,
+    ) -> io::Result<Self> {
         let mut ready = VecDeque::new();
         let mut next_id = 0;
         for name in disk.list()? {
@@ -222,7 +227,8 @@ impl FilePool {
     pub fn update_recycle_limit(&self) {
         let filled = self.filled_count();
         let newly_filled = filled - self.filled_at_last_release.swap(filled, Ordering::Relaxed);
-        self.recycle_limit.store((newly_filled as usize).saturating_sub(self.target_spare_files), Ordering::Relaxed);
+        self.recycle_limit
+            .store((newly_filled as usize).saturating_sub(self.target_spare_files), Ordering::Relaxed);
     }
 
     /// Adds a released file to the pool if it will be needed soon and has no readers; otherwise deletes it.
@@ -261,7 +267,8 @@ impl FilePool {
     pub fn remove_recycled(&self) -> Result<(), WriteError> {
         self.recycle_limit.store(0, Ordering::Relaxed);
         let mut ready = self.ready_files.lock();
-        let (recycled_files, zeroed_files): (VecDeque<String>, _) = ready.drain(..).partition(|name| has_leftovers(name));
+        let (recycled_files, zeroed_files): (VecDeque<String>, _) =
+            ready.drain(..).partition(|name| has_leftovers(name));
         *ready = zeroed_files;
         drop(ready);
         recycled_files.iter().try_for_each(|name| self.disk.remove(name)).map_err(WriteError::Fatal)
@@ -281,7 +288,11 @@ impl FilePool {
     pub fn record_round(&self, bytes: u64, elapsed: Duration, remaining_bytes: u64) {
         let is_large = bytes >= LARGE_ROUND_BYTES;
         if is_large {
-            self.zeroing_benefit.lock().record_round(self.current_is_zeroed.load(Ordering::Relaxed), bytes, elapsed);
+            self.zeroing_benefit.lock().record_round(
+                self.current_is_zeroed.load(Ordering::Relaxed),
+                bytes,
+                elapsed,
+            );
         }
         self.last_round_large.store(is_large, Ordering::Relaxed);
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -363,7 +374,12 @@ impl FilePool {
             }
             Err(error) => {
                 let is_out_of_space = is_disk_full(&error);
-                if is_out_of_space && self.disk.available_bytes().is_ok_and(|remaining_bytes| remaining_bytes >= self.file_bytes) {
+                if is_out_of_space
+                    && self
+                        .disk
+                        .available_bytes()
+                        .is_ok_and(|remaining_bytes| remaining_bytes >= self.file_bytes)
+                {
                     self.reserve.mark_quota();
                 }
                 // Delete the partial file to free its space.
@@ -411,13 +427,22 @@ impl FilePool {
             }
             let elapsed = start.elapsed();
             self.zeroing_benefit.lock().record_zeroing(len, elapsed);
-            if duty_percent >= 100 || zeroed_bytes == self.file_bytes || self.has_waiter.load(Ordering::Relaxed) {
+            if duty_percent >= 100
+                || zeroed_bytes == self.file_bytes
+                || self.has_waiter.load(Ordering::Relaxed)
+            {
                 continue;
             }
             let remaining_bytes = self.bytes_left_in_file.load(Ordering::Relaxed)
                 + self.ready_files.lock().len() as u64 * self.file_bytes;
             let remaining_bytes = remaining_bytes.saturating_sub(self.file_bytes / READY_MARGIN_DIVISOR);
-            thread::sleep(fill_rate.pause_after_chunk(len, elapsed, self.file_bytes - zeroed_bytes, remaining_bytes, duty_percent));
+            thread::sleep(fill_rate.pause_after_chunk(
+                len,
+                elapsed,
+                self.file_bytes - zeroed_bytes,
+                remaining_bytes,
+                duty_percent,
+            ));
             let written_bytes = self.written_bytes.load(Ordering::Relaxed);
             fill_rate.record(written_bytes - last_written, last_sample_at.elapsed());
             (last_written, last_sample_at) = (written_bytes, Instant::now());
@@ -441,7 +466,11 @@ impl FilePool {
             thread::sleep(POLL_INTERVAL);
         }
         // Other files may have used the space in the meantime.
-        if self.reserve.leaves_room_for(missing_bytes)? { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+        if self.reserve.leaves_room_for(missing_bytes)? {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::StorageFull.into())
+        }
     }
 }
 

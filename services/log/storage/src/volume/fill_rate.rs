@@ -27,7 +27,8 @@ impl FillRate {
     /// Returns the rate, in bytes per second, that zeroes `remaining_bytes` before the volume takes
     /// `bytes_until_needed` more.
     pub fn zeroing_rate(self, remaining_bytes: u64, bytes_until_needed: u64) -> f64 {
-        let required_rate = self.bytes_per_sec * remaining_bytes as f64 / (bytes_until_needed as f64).max(1.0);
+        let required_rate =
+            self.bytes_per_sec * remaining_bytes as f64 / (bytes_until_needed as f64).max(1.0);
         required_rate.max(MIN_ZEROING_BYTES_PER_SEC)
     }
 
@@ -63,8 +64,13 @@ mod tests {
         let (mut fill_rate, mut seconds, mut busy_secs) = (FillRate::default(), 0.0, 0.0);
         for chunk in 0..FILE / CHUNK_BYTES {
             let bytes_until_needed = bytes_until_needed.saturating_sub((rate * seconds) as u64 + FILE / 4);
-            let pause =
-                fill_rate.pause_after_chunk(CHUNK_BYTES, write_time, FILE - chunk * CHUNK_BYTES, bytes_until_needed, 50);
+            let pause = fill_rate.pause_after_chunk(
+                CHUNK_BYTES,
+                write_time,
+                FILE - chunk * CHUNK_BYTES,
+                bytes_until_needed,
+                50,
+            );
             let elapsed = write_time + pause;
             fill_rate.record((rate * elapsed.as_secs_f64()) as u64, elapsed);
             seconds += elapsed.as_secs_f64();
@@ -79,9 +85,18 @@ mod tests {
             for bytes_until_needed in [FILE, 2 * FILE] {
                 let (seconds, busy_time_share) = simulate_zeroing(rate, bytes_until_needed);
                 let secs_until_needed = bytes_until_needed as f64 / rate;
-                assert!(seconds < secs_until_needed, "at {rate} a second it takes {seconds} s of {secs_until_needed}");
-                assert!(seconds > secs_until_needed / 10.0 || seconds > 4.0, "{seconds} s of {secs_until_needed}");
-                assert!(busy_time_share < 0.02 + 3.0 * rate / 1e9, "{busy_time_share} of the disk's time at {rate}");
+                assert!(
+                    seconds < secs_until_needed,
+                    "at {rate} a second it takes {seconds} s of {secs_until_needed}"
+                );
+                assert!(
+                    seconds > secs_until_needed / 10.0 || seconds > 4.0,
+                    "{seconds} s of {secs_until_needed}"
+                );
+                assert!(
+                    busy_time_share < 0.02 + 3.0 * rate / 1e9,
+                    "{busy_time_share} of the disk's time at {rate}"
+                );
             }
         }
     }
@@ -91,7 +106,13 @@ mod tests {
         let (seconds, busy_time_share) = simulate_zeroing(0.0, 2 * FILE);
         assert!((7.0..10.0).contains(&seconds) && busy_time_share < 0.01, "{seconds} s, {busy_time_share}");
         let write_time = Duration::from_millis(90);
-        assert_eq!(FillRate { bytes_per_sec: 1e12 }.pause_after_chunk(CHUNK_BYTES, write_time, FILE, 0, 50), write_time);
-        assert_eq!(FillRate { bytes_per_sec: 1e12 }.pause_after_chunk(CHUNK_BYTES, write_time, FILE, 0, 100), Duration::ZERO);
+        assert_eq!(
+            FillRate { bytes_per_sec: 1e12 }.pause_after_chunk(CHUNK_BYTES, write_time, FILE, 0, 50),
+            write_time
+        );
+        assert_eq!(
+            FillRate { bytes_per_sec: 1e12 }.pause_after_chunk(CHUNK_BYTES, write_time, FILE, 0, 100),
+            Duration::ZERO
+        );
     }
 }

@@ -42,7 +42,9 @@ fn crc_from_headers(seed: CrcSeed, body: &[u8]) -> Option<u32> {
             byte_offset += RECORD_BYTES;
             continue;
         }
-        let frame = FrameHeader::decode(remaining_bytes).ok().filter(|frame| frame.frame_len() <= remaining_bytes.len())?;
+        let frame = FrameHeader::decode(remaining_bytes)
+            .ok()
+            .filter(|frame| frame.frame_len() <= remaining_bytes.len())?;
         crc = crc32c_append(crc, &remaining_bytes[..FRAME_HEADER_BYTES]);
         crc = crc32c_combine(crc, frame.payload_crc, frame.frame_len() - FRAME_HEADER_BYTES);
         byte_offset += frame.frame_len();
@@ -83,7 +85,8 @@ mod tests {
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
         };
-        let frame = |payload| Entry::Frame(Frame::build(fields, ChainHash::GENESIS, Bytes::from_static(payload)));
+        let frame =
+            |payload| Entry::Frame(Frame::build(fields, ChainHash::GENESIS, Bytes::from_static(payload)));
         let secret = Secret([7; 16]);
         let mut round = RoundBuilder::new(4096);
         round.push(&frame(b"one payload"));
@@ -100,7 +103,11 @@ mod tests {
             body[byte_offset] ^= 1 << (byte_offset % 8);
             let is_payload = payload_ranges.iter().any(|payload| payload.contains(&byte_offset));
             let expected = if is_payload { RoundIntegrity::PayloadsDamaged } else { RoundIntegrity::Unknown };
-            assert_eq!(RoundIntegrity::classify_damaged(&header, seed, &body), expected, "byte {byte_offset}");
+            assert_eq!(
+                RoundIntegrity::classify_damaged(&header, seed, &body),
+                expected,
+                "byte {byte_offset}"
+            );
         }
     }
 }

@@ -412,7 +412,8 @@ impl Volume {
         let Some(position) = self.write_position.as_mut().filter(|position| position.has_leftovers) else {
             return Ok(());
         };
-        let zero_result = position.file.zero(position.byte_offset, position.file_len.saturating_sub(position.byte_offset));
+        let zero_result =
+            position.file.zero(position.byte_offset, position.file_len.saturating_sub(position.byte_offset));
         match zero_result.and_then(|()| position.file.sync_data()) {
             Ok(()) => position.has_leftovers = false,
             // Zeroing can itself need space. Ignore a full disk, so as not to block work that frees space.
@@ -445,7 +446,8 @@ impl Volume {
             return Ok(StageResult::Full);
         }
         let shard = entry.shard();
-        let tail_seq = self.staged_tails.get(&shard).or_else(|| self.log_tails.get(&shard)).map(|tail_seq| tail_seq.seq);
+        let tail_seq =
+            self.staged_tails.get(&shard).or_else(|| self.log_tails.get(&shard)).map(|tail_seq| tail_seq.seq);
         match entry {
             Entry::Frame(frame) => {
                 let seq = frame.header.seq;
@@ -508,32 +510,45 @@ impl Volume {
 
     /// Writes and syncs the staged round, and appends each entry's location to `locations`. After
     /// [`WriteError::NoSpace`] the round stays staged for a retry.
-    pub(crate) fn commit_round(&mut self, locations: &mut Vec<Option<FrameLocation>>) -> Result<(), WriteError> {
+    pub(crate) fn commit_round(
+        &mut self,
+        locations: &mut Vec<Option<FrameLocation>>,
+    ) -> Result<(), WriteError> {
         self.check_poison()?;
         if self.staged_round.entry_count() == 0 {
             return Ok(());
         }
         let len = self.staged_round.padded_len();
         // One block stays free for the empty round that follows this one.
-        if self.write_position.as_ref().is_none_or(|position| position.byte_offset + len + BLOCK_BYTES as u64 > position.file_len) {
+        if self
+            .write_position
+            .as_ref()
+            .is_none_or(|position| position.byte_offset + len + BLOCK_BYTES as u64 > position.file_len)
+        {
             let result = self.roll_file();
             self.poison_if_fatal(result)?;
             self.pool.record_file_filled();
         }
         let (file_number, round_start_byte) = self.write_staged()?;
         self.last_round_empty = false;
-        locations.extend(
-            self.staged_frame_ranges.iter().map(|staged| {
-                staged.map(|(offset, len)| FrameLocation { file_number, byte_offset: round_start_byte + offset, len })
+        locations.extend(self.staged_frame_ranges.iter().map(|staged| {
+            staged.map(|(offset, len)| FrameLocation {
+                file_number,
+                byte_offset: round_start_byte + offset,
+                len,
+            })
+        }));
+        let resolve_location = |location: FrameLocation| FrameLocation {
+            file_number,
+            byte_offset: round_start_byte + location.byte_offset,
+            ..location
+        };
+        let tails = self.staged_tails.drain();
+        self.log_tails.extend(
+            tails.map(|(shard, tail)| {
+                (shard, LogTail { location: tail.location.map(resolve_location), ..tail })
             }),
         );
-        let resolve_location =
-            |location: FrameLocation| FrameLocation { file_number, byte_offset: round_start_byte + location.byte_offset, ..location };
-        let tails = self.staged_tails.drain();
-        self.log_tails
-            .extend(tails.map(|(shard, tail)| {
-                (shard, LogTail { location: tail.location.map(resolve_location), ..tail })
-            }));
         for promise in self.staged_promises.drain(..) {
             self.shards_with_hidden_promise.remove(&promise.shard);
             self.promises.insert(promise.shard, promise);
@@ -558,13 +573,18 @@ impl Volume {
     }
 
     fn too_large_error(&self, body_bytes: u64) -> WriteError {
-        WriteError::TooLarge { bytes: padded_round_len(body_bytes), max: max_round_len(self.config.file_bytes) }
+        WriteError::TooLarge {
+            bytes: padded_round_len(body_bytes),
+            max: max_round_len(self.config.file_bytes),
+        }
     }
 
     /// Writes an empty round if the file has space, which it always has after a non-empty round.
     fn write_empty_round(&mut self) -> Result<bool, WriteError> {
-        let has_room =
-            self.write_position.as_ref().is_some_and(|position| position.byte_offset + BLOCK_BYTES as u64 <= position.file_len);
+        let has_room = self
+            .write_position
+            .as_ref()
+            .is_some_and(|position| position.byte_offset + BLOCK_BYTES as u64 <= position.file_len);
         if !has_room {
             return Ok(false);
         }
@@ -580,14 +600,24 @@ impl Volume {
             return Err(WriteError::Fatal(io::Error::other("no file to write to")));
         };
         let zero_result = if self.staged_round.needs_zeroed_space() {
-            position.file.zero(position.byte_offset, self.staged_round.padded_len()).and_then(|()| position.file.sync_data())
+            position
+                .file
+                .zero(position.byte_offset, self.staged_round.padded_len())
+                .and_then(|()| position.file.sync_data())
         } else {
             Ok(())
         };
-        let bytes =
-            self.staged_round.seal(&self.identity.secret, position.generation, self.next_round, position.byte_offset);
+        let bytes = self.staged_round.seal(
+            &self.identity.secret,
+            position.generation,
+            self.next_round,
+            position.byte_offset,
+        );
         // Check the alignment, because a misaligned write would silently fall back to the page cache.
-        debug_assert!(position.byte_offset.is_multiple_of(BLOCK_BYTES as u64) && bytes.as_ptr().align_offset(BLOCK_BYTES) == 0);
+        debug_assert!(
+            position.byte_offset.is_multiple_of(BLOCK_BYTES as u64)
+                && bytes.as_ptr().align_offset(BLOCK_BYTES) == 0
+        );
         let started_at = Instant::now();
         let write_result = zero_result.and_then(|()| position.file.write_at(bytes, position.byte_offset));
         if let Err(error) = &write_result
@@ -600,7 +630,11 @@ impl Volume {
         let write_time = started_at.elapsed();
         let sync_result = write_result.and_then(|()| position.file.sync_data());
         let total_time = started_at.elapsed();
-        self.pool.record_round(bytes.len() as u64, total_time, position.file_len.saturating_sub(position.byte_offset));
+        self.pool.record_round(
+            bytes.len() as u64,
+            total_time,
+            position.file_len.saturating_sub(position.byte_offset),
+        );
         let round_start_byte = position.byte_offset;
         if sync_result.is_ok() {
             position.byte_offset += bytes.len() as u64;
@@ -611,7 +645,8 @@ impl Volume {
         }
         let number = position.file_number;
         self.poison_if_fatal(sync_result.map_err(WriteError::Fatal))?;
-        if let Some(observer) = self.round_observer.as_ref().filter(|_| !self.staged_frame_ranges.is_empty()) {
+        if let Some(observer) = self.round_observer.as_ref().filter(|_| !self.staged_frame_ranges.is_empty())
+        {
             observer(RoundTiming { total_time, sync_time: total_time - write_time });
         }
         Ok((number, round_start_byte))
@@ -664,7 +699,8 @@ impl Volume {
         }
         let (generation, file_len, has_leftovers) =
             (header.generation, self.config.file_bytes, has_leftovers(&spare_name));
-        self.write_position = Some(WritePosition { file_number, generation, file, byte_offset, file_len, has_leftovers });
+        self.write_position =
+            Some(WritePosition { file_number, generation, file, byte_offset, file_len, has_leftovers });
         Ok(())
     }
 
@@ -708,7 +744,9 @@ impl Volume {
             // Keep the file if it has writes that compaction did not see, or if damage hid a promise, because neither
             // was rewritten.
             let rounds = self.round_range(file).filter(|rounds| rounds.1 == last_round);
-            if self.shards_with_hidden_promise.is_empty() && rounds.is_some_and(|rounds| released.add(file, rounds)) {
+            if self.shards_with_hidden_promise.is_empty()
+                && rounds.is_some_and(|rounds| released.add(file, rounds))
+            {
                 released_files.push(file);
             }
         }
@@ -738,8 +776,10 @@ impl Volume {
         let log_ends = self.log_tails.iter().filter(|_| invariants::must_rewrite_log_ends());
         let log_ends = log_ends.map(|(shard, tail)| (*shard, tail.seq.next()));
         let log_ends = log_ends.map(|(shard, from)| Entry::Truncation { shard, from });
-        let doubts =
-            self.doubt_start_seqs.iter().map(|(shard, from)| Entry::Doubt { shard: *shard, from: Some(*from) });
+        let doubts = self
+            .doubt_start_seqs
+            .iter()
+            .map(|(shard, from)| Entry::Doubt { shard: *shard, from: Some(*from) });
         let applied =
             applied.iter().map(|(shard, through)| Entry::Applied { shard: *shard, through: *through });
         let records: Vec<Entry> = promises.chain(log_ends).chain(doubts).chain(applied).collect();
@@ -781,8 +821,11 @@ impl Volume {
             return None;
         }
         let next_file_round = self.first_rounds.range(file + 1..).next().map(|(_, round)| *round)?;
-        let last_round =
-            self.released_files.next_released_round(first_round + 1).map_or(next_file_round, |released| released.min(next_file_round)) - 1;
+        let last_round = self
+            .released_files
+            .next_released_round(first_round + 1)
+            .map_or(next_file_round, |released| released.min(next_file_round))
+            - 1;
         Some((first_round, last_round))
     }
 

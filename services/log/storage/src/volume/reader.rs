@@ -162,7 +162,8 @@ impl VolumeReader {
         seq: Seq,
     ) -> Result<FrameHeader, ReadError> {
         let header_location = FrameLocation { len: FRAME_HEADER_BYTES as u32, ..location };
-        let bytes = self.read_bytes(header_location, |file, buf, byte_offset| file.read_at(buf, byte_offset))?;
+        let bytes =
+            self.read_bytes(header_location, |file, buf, byte_offset| file.read_at(buf, byte_offset))?;
         let header = FrameHeader::decode(&bytes).map_err(|source| ReadError::Damaged { location, source })?;
         check_shard_and_seq(header, location, shard, seq).map(|()| header)
     }
@@ -192,7 +193,10 @@ impl VolumeReader {
         let len = location.len as usize;
         let end = location.byte_offset.checked_add(len as u64).ok_or(ReadError::OutOfBounds(location))?;
         let valid_lengths = FRAME_HEADER_BYTES..=FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX;
-        if location.byte_offset < BLOCK_BYTES as u64 || end > file.synced_len() || !valid_lengths.contains(&len) {
+        if location.byte_offset < BLOCK_BYTES as u64
+            || end > file.synced_len()
+            || !valid_lengths.contains(&len)
+        {
             return Err(ReadError::OutOfBounds(location));
         }
         let mut bytes = vec![0; len];

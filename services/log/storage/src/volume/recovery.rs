@@ -196,8 +196,8 @@ impl<'a> Recovery<'a> {
     fn skip_to(&mut self, replay_point: &ReplayPoint, file_numbers: &[u64]) -> Option<()> {
         let skipped_files = file_numbers.iter().position(|number| *number == replay_point.start_file)?;
         // Every file that the replay point covers must exist, unless it has since been released.
-        let expected_files =
-            (replay_point.first_file..=replay_point.start_file).filter(|file| !self.released_files.has_file(*file));
+        let expected_files = (replay_point.first_file..=replay_point.start_file)
+            .filter(|file| !self.released_files.has_file(*file));
         if !expected_files.eq(file_numbers[..=skipped_files].iter().copied()) {
             return None;
         }
@@ -280,8 +280,16 @@ impl<'a> Recovery<'a> {
         let has_full_length = header.len == file_len;
         let (generation, file_len) = (header.generation, header.len);
         let mut remaining_bytes = buf.bytes().chunks(BLOCK_BYTES).skip(byte_offset as usize / BLOCK_BYTES);
-        let has_leftovers = !self.released_files.is_empty() && remaining_bytes.any(|block| *block != [0; BLOCK_BYTES]);
-        Ok(has_full_length.then_some(WritePosition { file_number, generation, file, byte_offset, file_len, has_leftovers }))
+        let has_leftovers =
+            !self.released_files.is_empty() && remaining_bytes.any(|block| *block != [0; BLOCK_BYTES]);
+        Ok(has_full_length.then_some(WritePosition {
+            file_number,
+            generation,
+            file,
+            byte_offset,
+            file_len,
+            has_leftovers,
+        }))
     }
 
     /// Replays a file whose header is damaged. Its existence proves that all earlier rounds were synced, and its
@@ -309,18 +317,24 @@ impl<'a> Recovery<'a> {
     ) -> Result<(), VolumeError> {
         let seed = CrcSeed::new(self.secret, generation);
         while byte_offset < bytes.len() {
-            let header = match RoundHeader::decode(&bytes[byte_offset..], self.secret, generation, byte_offset as u64) {
-                Ok(header) if header.number >= self.min_next_round() => header,
-                Err(RoundError::Version(version)) => {
-                    let detail = format!("round version {version}");
-                    return Err(VolumeError::Newer { name: file_name(file), detail });
-                }
-                Ok(_) | Err(RoundError::NotARound) => {
-                    self.suspect_range.get_or_insert(SuspectRange { file, byte_offset: byte_offset as u64, bad_round: None });
-                    byte_offset += BLOCK_BYTES;
-                    continue;
-                }
-            };
+            let header =
+                match RoundHeader::decode(&bytes[byte_offset..], self.secret, generation, byte_offset as u64)
+                {
+                    Ok(header) if header.number >= self.min_next_round() => header,
+                    Err(RoundError::Version(version)) => {
+                        let detail = format!("round version {version}");
+                        return Err(VolumeError::Newer { name: file_name(file), detail });
+                    }
+                    Ok(_) | Err(RoundError::NotARound) => {
+                        self.suspect_range.get_or_insert(SuspectRange {
+                            file,
+                            byte_offset: byte_offset as u64,
+                            bad_round: None,
+                        });
+                        byte_offset += BLOCK_BYTES;
+                        continue;
+                    }
+                };
             self.confirm_rounds_before(header.number, file, byte_offset as u64);
             let body_offset = byte_offset + ROUND_HEADER_BYTES;
             let body_end = body_offset.saturating_add(header.body_len as usize).min(bytes.len());
@@ -458,7 +472,11 @@ impl<'a> Recovery<'a> {
                 if !is_intact {
                     damaged_frames.push((header.shard_id(), header.seq));
                 }
-                let location = FrameLocation { file_number, byte_offset: body_offset + byte_offset as u64, len: len as u32 };
+                let location = FrameLocation {
+                    file_number,
+                    byte_offset: body_offset + byte_offset as u64,
+                    len: len as u32,
+                };
                 match announced_move.take() {
                     None => {
                         self.has_new_frames = true;

@@ -78,10 +78,15 @@ impl ReleasedFiles {
         match (preceding_index, following_index) {
             (Some(preceding_index), Some(following_index)) => {
                 let following_range = self.0.remove(following_index);
-                (self.0[preceding_index].files.1, self.0[preceding_index].rounds.1) = (following_range.files.1, following_range.rounds.1);
+                (self.0[preceding_index].files.1, self.0[preceding_index].rounds.1) =
+                    (following_range.files.1, following_range.rounds.1);
             }
-            (Some(preceding_index), None) => (self.0[preceding_index].files.1, self.0[preceding_index].rounds.1) = (file, rounds.1),
-            (None, Some(following_index)) => (self.0[following_index].files.0, self.0[following_index].rounds.0) = (file, rounds.0),
+            (Some(preceding_index), None) => {
+                (self.0[preceding_index].files.1, self.0[preceding_index].rounds.1) = (file, rounds.1)
+            }
+            (None, Some(following_index)) => {
+                (self.0[following_index].files.0, self.0[following_index].rounds.0) = (file, rounds.0)
+            }
             (None, None) if self.0.len() >= MAX_RELEASED_RANGES => return false,
             (None, None) => {
                 let index = self.0.partition_point(|range| range.files.0 < file);
@@ -98,13 +103,20 @@ impl ReleasedFiles {
     }
 
     pub(super) fn decode(bytes: &[u8], count: usize) -> Option<Self> {
-        let decode_u64 =
-            |bytes: &[u8]| bytes.iter().rev().fold(0u64, |decode_u64, byte| decode_u64 << 8 | u64::from(*byte));
+        let decode_u64 = |bytes: &[u8]| {
+            bytes.iter().rev().fold(0u64, |decode_u64, byte| decode_u64 << 8 | u64::from(*byte))
+        };
         let decode_range = |decode_range: &[u8]| ReleasedRange {
             files: (decode_u64(&decode_range[..8]), decode_u64(&decode_range[8..16])),
             rounds: (decode_u64(&decode_range[16..24]), decode_u64(&decode_range[24..])),
         };
-        Some(Self(bytes.get(..count * ENCODED_RANGE_BYTES)?.chunks_exact(ENCODED_RANGE_BYTES).map(decode_range).collect()))
+        Some(Self(
+            bytes
+                .get(..count * ENCODED_RANGE_BYTES)?
+                .chunks_exact(ENCODED_RANGE_BYTES)
+                .map(decode_range)
+                .collect(),
+        ))
     }
 }
 

@@ -115,7 +115,10 @@ impl<'a> Replay<'a> {
     pub fn advances_log(&self, header: &FrameHeader) -> bool {
         let existing = self.shards.get(&header.shard_id());
         existing.is_none_or(|shard| {
-            header.seq > shard.recorded_applied_seq.max(shard.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()))
+            header.seq
+                > shard
+                    .recorded_applied_seq
+                    .max(shard.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()))
         })
     }
 
@@ -140,7 +143,8 @@ impl<'a> Replay<'a> {
     pub fn add_moved(&mut self, header: FrameHeader, location: FrameLocation, is_intact: bool) {
         let shard = self.shard(header.shard_id());
         // A frame that waited for disk space may be written after a checkpoint that already covers it.
-        let previous_header = shard.moved_frames.range(..=header.seq).next_back().map(|(_, (existing, _))| existing);
+        let previous_header =
+            shard.moved_frames.range(..=header.seq).next_back().map(|(_, (existing, _))| existing);
         if previous_header.is_some_and(|existing| {
             existing.kind == FrameKind::Checkpoint
                 && existing.last_seq() >= header.last_seq()
@@ -188,7 +192,8 @@ impl<'a> Replay<'a> {
                 shard.end_seq = from.prev();
                 if hidden_count > 0 {
                     // Frames before the truncation point must have existed, so mark any that were not read as missing.
-                    let first_missing = shard.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next();
+                    let first_missing =
+                        shard.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next();
                     shard.mark_missing(first_missing..=from.prev());
                 }
             }
@@ -243,7 +248,9 @@ impl ShardReplay {
                 // Frames of one epoch come from one leader, which never truncates its own log, so equal epochs rule
                 // out a truncation in the gap. Applied frames are never truncated, and the chain from the applied mark
                 // validates the rest.
-                if hidden_since_last_frame && last_header.log_epoch != header.log_epoch && seq.prev() > self.applied_seq
+                if hidden_since_last_frame
+                    && last_header.log_epoch != header.log_epoch
+                    && seq.prev() > self.applied_seq
                 {
                     self.mark_unsure();
                 }
@@ -317,12 +324,14 @@ impl ShardReplay {
     fn finish(mut self, hidden_count: u64) -> RecoveredShard {
         let moved = &self.moved_frames;
         let follows_moved = |header: &FrameHeader| {
-            let previous_header = moved.range(..header.seq).next_back().map(|(_, (previous_header, _))| previous_header);
+            let previous_header =
+                moved.range(..header.seq).next_back().map(|(_, (previous_header, _))| previous_header);
             previous_header.is_some_and(|previous_header| {
                 // A checkpoint may also cover the frame while its file still exists. That does not prove the chain,
                 // but if nothing is hidden, only a released file can have held the truncation.
                 (hidden_count == 0 && previous_header.last_seq() >= header.seq)
-                    || (previous_header.last_seq() == header.seq.prev() && header.follows(previous_header.chain_hash))
+                    || (previous_header.last_seq() == header.seq.prev()
+                        && header.follows(previous_header.chain_hash))
             })
         };
         if self.hidden_at_last_frame < hidden_count || !self.unchained_frames.iter().all(follows_moved) {
@@ -332,7 +341,10 @@ impl ShardReplay {
             && let Some(newest_moved_seq) = self.moved_frames.keys().next_back().copied()
         {
             // A repaired frame shows that the log reached it, though damage may hide all frames after the last one that was read.
-            self.mark_missing(self.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next()..=newest_moved_seq.prev());
+            self.mark_missing(
+                self.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next()
+                    ..=newest_moved_seq.prev(),
+            );
         }
         for (header, _) in self.moved_frames.values() {
             self.missing_seqs.remove(header.seq..=header.last_seq());
@@ -343,7 +355,8 @@ impl ShardReplay {
             && header.last_seq() >= self.end_seq
             && self.last_header.is_none_or(|last_header| last_header.last_seq() <= header.last_seq())
         {
-            (self.last_header, self.end_seq, last_location) = (Some(*header), header.last_seq(), Some(*location));
+            (self.last_header, self.end_seq, last_location) =
+                (Some(*header), header.last_seq(), Some(*location));
         }
         let unapplied_moved = self.moved_frames.split_off(&self.applied_seq.next());
         let mut frames: BTreeMap<Seq, FrameLocation> = self

@@ -25,7 +25,8 @@ const REPLAY_POINT_VERSION: u8 = 1;
 const MAX_PENDING_POINTS: usize = 256;
 /// Placeholder tail for a fully truncated log. An older release finds no frame at this location, so it falls back to
 /// reading the whole volume.
-pub(super) const EMPTY_LOG_TAIL: (Seq, FrameLocation) = (Seq::ZERO, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
+pub(super) const EMPTY_LOG_TAIL: (Seq, FrameLocation) =
+    (Seq::ZERO, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
 
 /// A summary of all volume files before a given file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,7 +104,14 @@ impl ReplayPoint {
             let boot = Boot(bytes.try_get_u64_le().ok()?);
             promises.insert(shard, Promise { shard, epoch, boot });
         }
-        bytes.is_empty().then_some(Self { first_file, start_file: file_number, generation, first_round, log_tails, promises })
+        bytes.is_empty().then_some(Self {
+            first_file,
+            start_file: file_number,
+            generation,
+            first_round,
+            log_tails,
+            promises,
+        })
     }
 }
 
@@ -164,8 +172,10 @@ impl PendingReplayPoints {
         let mut pending_points = self.0.lock();
         // Search from the newest point, because an earlier one may refer to truncated frames that will never be
         // applied.
-        let latest_applied = pending_points.iter().rposition(|replay_point| replay_point.is_covered(&applied_seq_of));
-        let latest_applied = latest_applied.and_then(|latest_applied| pending_points.drain(..=latest_applied).next_back());
+        let latest_applied =
+            pending_points.iter().rposition(|replay_point| replay_point.is_fully_applied(&applied_seq_of));
+        let latest_applied =
+            latest_applied.and_then(|latest_applied| pending_points.drain(..=latest_applied).next_back());
         // Release the lock, so that the writer does not wait for the index when it starts a new file.
         drop(pending_points);
         match latest_applied {
@@ -193,7 +203,8 @@ mod tests {
             start_file: 5,
             generation: 6,
             first_round: 77,
-            log_tails: [(shard(0), (Seq(8), FrameLocation { file_number: 4, byte_offset: 4096, len: 100 }))].into(),
+            log_tails: [(shard(0), (Seq(8), FrameLocation { file_number: 4, byte_offset: 4096, len: 100 }))]
+                .into(),
             promises: [(shard(0), promise(0)), (shard(1), promise(1))].into(),
         };
         let bytes = replay_point.encode();
@@ -202,6 +213,10 @@ mod tests {
             assert_eq!(ReplayPoint::decode(&bytes[..len]), None, "{len} bytes of it");
         }
         assert_eq!(ReplayPoint::decode(&[&bytes[..], &[0]].concat()), None, "more than it");
-        assert_eq!(ReplayPoint::decode(&[&[REPLAY_POINT_VERSION + 1], &bytes[1..]].concat()), None, "another version");
+        assert_eq!(
+            ReplayPoint::decode(&[&[REPLAY_POINT_VERSION + 1], &bytes[1..]].concat()),
+            None,
+            "another version"
+        );
     }
 }

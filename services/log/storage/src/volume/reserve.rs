@@ -58,7 +58,8 @@ impl Reserve {
     /// Adopts existing reserve files and creates missing ones if there is space. If `max_piece_bytes` caps their size,
     /// the difference is left as free space.
     pub fn open(disk: Arc<dyn Disk>, total_bytes: u64, max_piece_bytes: u64) -> io::Result<Self> {
-        let piece_bytes = (total_bytes / RESERVE_PARTS).min(max_piece_bytes) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
+        let piece_bytes =
+            (total_bytes / RESERVE_PARTS).min(max_piece_bytes) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
         let names = list_pieces(&*disk)?;
         let is_complete = |number: &u64| {
             let name = piece_name(*number);
@@ -89,15 +90,19 @@ impl Reserve {
     pub fn leaves_room_for(&self, bytes: u64) -> io::Result<bool> {
         self.restore()?;
         let piece_count = self.piece_count.load(Ordering::Acquire);
-        let is_complete = piece_count == self.target_pieces() || self.preallocation_unsupported.load(Ordering::Relaxed);
+        let is_complete =
+            piece_count == self.target_pieces() || self.preallocation_unsupported.load(Ordering::Relaxed);
         Ok(is_complete
-            && self.disk.available_bytes()? >= bytes.saturating_add(self.total_bytes - piece_count * self.piece_bytes))
+            && self.disk.available_bytes()?
+                >= bytes.saturating_add(self.total_bytes - piece_count * self.piece_bytes))
     }
 
     /// Returns how many bytes must be freed before the volume can take `bytes` with a complete reserve.
     pub fn shortfall_bytes(&self, bytes: u64) -> io::Result<u64> {
         let allocated_bytes = self.piece_count.load(Ordering::Acquire) * self.piece_bytes;
-        Ok(bytes.saturating_add(self.total_bytes - allocated_bytes).saturating_sub(self.disk.available_bytes()?))
+        Ok(bytes
+            .saturating_add(self.total_bytes - allocated_bytes)
+            .saturating_sub(self.disk.available_bytes()?))
     }
 
     /// Records that a quota applies: a write failed despite reported free space.
@@ -116,7 +121,12 @@ impl Reserve {
 
     /// Deletes enough reserve files to fit `bytes`, for a write that will free more. Fails without deleting any if
     /// `min_spare_bytes` would not remain.
-    pub fn lend<T>(&self, bytes: u64, min_spare_bytes: u64, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    pub fn lend<T>(
+        &self,
+        bytes: u64,
+        min_spare_bytes: u64,
+        write: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
         let _guard = self.resize_lock.lock();
         let obtainable_bytes = self
             .disk
@@ -181,7 +191,8 @@ impl Reserve {
         let piece_count = self.piece_count.load(Ordering::Acquire);
         if piece_count > 0 && was_exhausted && self.is_exhausted(available_bytes) {
             ReserveAction::Release
-        } else if piece_count < self.target_pieces() && available_bytes >= (FREE_PARTS + 1) * self.piece_bytes {
+        } else if piece_count < self.target_pieces() && available_bytes >= (FREE_PARTS + 1) * self.piece_bytes
+        {
             ReserveAction::Allocate
         } else {
             ReserveAction::Wait
@@ -189,8 +200,10 @@ impl Reserve {
     }
 
     fn poll_interval(&self) -> Duration {
-        let has_ample_space =
-            self.disk.available_bytes().is_ok_and(|available_bytes| available_bytes / AMPLE_SPACE_FACTOR >= self.total_bytes);
+        let has_ample_space = self
+            .disk
+            .available_bytes()
+            .is_ok_and(|available_bytes| available_bytes / AMPLE_SPACE_FACTOR >= self.total_bytes);
         if has_ample_space { SLOW_POLL_INTERVAL } else { FAST_POLL_INTERVAL }
     }
 

@@ -9,7 +9,7 @@ use std::io;
 use meridian_types::{Seq, ShardId};
 
 use super::reserve::Reserve;
-use super::{MAX_RECORDS_PER_ROUND, StageResult, LogTail, Volume, padded_round_len};
+use super::{LogTail, MAX_RECORDS_PER_ROUND, StageResult, Volume, padded_round_len};
 use crate::location::FrameLocation;
 use crate::record::{Entry, Promise, RECORD_BYTES};
 use crate::round::RoundBuilder;
@@ -98,7 +98,10 @@ impl Volume {
         match commit_result {
             Err(WriteError::NoSpace) if may_borrow && self.reserve_loan != ReserveLoan::ThisProcess => {
                 let next_file_bytes = self.config.file_bytes;
-                let result = self.pool.borrow_from_reserve(next_file_bytes).and_then(|spare_name| self.roll_to(spare_name));
+                let result = self
+                    .pool
+                    .borrow_from_reserve(next_file_bytes)
+                    .and_then(|spare_name| self.roll_to(spare_name));
                 self.poison_if_fatal(result)?;
                 self.reserve_loan = ReserveLoan::ThisProcess;
                 self.commit_round(locations)

@@ -55,7 +55,9 @@ impl ScannedFile {
         let mut rounds = Vec::new();
         while byte_offset < bytes.len() {
             // Rounds of another generation are leftovers from before the file was recycled.
-            let Ok(round) = RoundHeader::decode(&bytes[byte_offset..], secret, generation, byte_offset as u64) else {
+            let Ok(round) =
+                RoundHeader::decode(&bytes[byte_offset..], secret, generation, byte_offset as u64)
+            else {
                 byte_offset += BLOCK_BYTES;
                 continue;
             };
@@ -103,19 +105,27 @@ impl ScannedRound {
 }
 
 /// Parses entries by following their headers, until one is unreadable.
-fn parse_entries(body: &[u8], body_offset: u64, file_number: u64, round_is_intact: bool) -> Vec<ScannedEntry> {
+fn parse_entries(
+    body: &[u8],
+    body_offset: u64,
+    file_number: u64,
+    round_is_intact: bool,
+) -> Vec<ScannedEntry> {
     let (mut entries, mut byte_offset, mut is_moved) = (Vec::new(), 0, false);
     while let Some(kind) = body.get(byte_offset) {
         let remaining_bytes = &body[byte_offset..];
         if *kind < RECORD_KIND_MIN {
-            let Some(header) = FrameHeader::decode(remaining_bytes).ok().filter(|frame| frame.frame_len() <= remaining_bytes.len())
+            let Some(header) = FrameHeader::decode(remaining_bytes)
+                .ok()
+                .filter(|frame| frame.frame_len() <= remaining_bytes.len())
             else {
                 break;
             };
             let len = header.frame_len();
-            let is_intact =
-                round_is_intact || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..len]) == header.payload_crc;
-            let location = FrameLocation { file_number, byte_offset: body_offset + byte_offset as u64, len: len as u32 };
+            let is_intact = round_is_intact
+                || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..len]) == header.payload_crc;
+            let location =
+                FrameLocation { file_number, byte_offset: body_offset + byte_offset as u64, len: len as u32 };
             entries.push(ScannedEntry::Frame { header, location, is_moved, is_intact });
             (is_moved, byte_offset) = (false, byte_offset + len);
         } else {

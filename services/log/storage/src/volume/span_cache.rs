@@ -55,7 +55,9 @@ impl SpanCache {
         self.recently_used.store(true, Ordering::Relaxed);
         let bytes = {
             let mut cached = self.cached_spans.lock();
-            let position = cached.iter().position(|span| (span.file_number, span.span_number) == (file_number, span_number));
+            let position = cached
+                .iter()
+                .position(|span| (span.file_number, span.span_number) == (file_number, span_number));
             let span = position.and_then(|index| cached.remove(index)).unwrap_or_else(|| CachedSpan {
                 file_number,
                 span_number,

@@ -69,7 +69,8 @@ impl SpanReader {
             return bytes.clone();
         }
         let volume_file = self.reader.file(file);
-        let bytes = volume_file.and_then(|volume_file| self.reader.span_cache().get(file, number, &volume_file));
+        let bytes =
+            volume_file.and_then(|volume_file| self.reader.span_cache().get(file, number, &volume_file));
         self.spans.push((file, number, bytes.clone()));
         bytes
     }

@@ -40,7 +40,8 @@ impl DirListing {
             return Err(VolumeError::FilesMissing);
         }
         let released_files = read_released_files(disk, &identity.secret, &file_numbers);
-        let (awaiting_removal, file_numbers) = file_numbers.into_iter().partition(|number| released_files.has_file(*number));
+        let (awaiting_removal, file_numbers) =
+            file_numbers.into_iter().partition(|number| released_files.has_file(*number));
         Ok(Self { identity, has_volume_marker, file_numbers, awaiting_removal, released_files })
     }
 }
@@ -59,7 +60,8 @@ pub fn survey(
     let disk: Arc<dyn Disk> = disk.clone();
     let DirListing { identity, file_numbers, released_files, .. } = DirListing::read(&*disk)?;
     let secret = &identity.secret;
-    let outcome = Recovery::run(&disk, secret, &file_numbers, &released_files, replay_point, applied_seq_of, on_file)?;
+    let outcome =
+        Recovery::run(&disk, secret, &file_numbers, &released_files, replay_point, applied_seq_of, on_file)?;
     Ok(outcome.recovered)
 }
 

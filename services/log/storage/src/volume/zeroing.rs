@@ -35,7 +35,8 @@ impl AverageCost {
 impl ZeroingBenefit {
     /// Records the time for a large write and its fsync, over zeros or into preallocated space.
     pub fn record_round(&mut self, is_over_zeros: bool, bytes: u64, elapsed: Duration) {
-        if is_over_zeros { &mut self.zeroed_write_cost } else { &mut self.preallocated_write_cost }.add(bytes, elapsed);
+        if is_over_zeros { &mut self.zeroed_write_cost } else { &mut self.preallocated_write_cost }
+            .add(bytes, elapsed);
     }
 
     /// Records the time to write and sync zeros.
@@ -46,7 +47,9 @@ impl ZeroingBenefit {
     /// Returns whether zeroing first makes writes cheaper overall.
     pub fn is_worthwhile(&self) -> bool {
         match (self.zeroed_write_cost.0, self.preallocated_write_cost.0, self.zeroing_cost.0) {
-            (Some(zeroed_cost), Some(preallocated_cost), Some(zeroing_cost)) => zeroed_cost + zeroing_cost < preallocated_cost * MAX_COST_RATIO,
+            (Some(zeroed_cost), Some(preallocated_cost), Some(zeroing_cost)) => {
+                zeroed_cost + zeroing_cost < preallocated_cost * MAX_COST_RATIO
+            }
             _ => false,
         }
     }

@@ -282,7 +282,10 @@ impl WriterHandle {
         may_borrow: bool,
     ) -> io::Result<Option<Vec<Option<FrameLocation>>>> {
         let mut round_writer = self.shared.round_writer.lock();
-        match round_writer.as_mut().map(|writer_state| writer_state.write_priority_entries(entries, may_borrow)) {
+        match round_writer
+            .as_mut()
+            .map(|writer_state| writer_state.write_priority_entries(entries, may_borrow))
+        {
             None | Some(Err(WriteError::NoSpace)) => Ok(None),
             Some(Ok(locations)) => Ok(Some(locations)),
             Some(Err(error)) => Err(into_io(error)),
@@ -409,7 +412,8 @@ fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
         }
         let last_round_is_empty = writer_state.last_round_is_empty();
         let is_stopping = queue.stopping;
-        if is_stopping || !last_round_is_empty && queue.last_write_at.is_none_or(|at| at.elapsed() >= config.idle_delay)
+        if is_stopping
+            || !last_round_is_empty && queue.last_write_at.is_none_or(|at| at.elapsed() >= config.idle_delay)
         {
             // Do not hold the queue lock during disk I/O.
             drop(queue);

@@ -112,7 +112,9 @@ impl RoundWriter {
         };
         for index in 0..entry_count {
             if let Entry::Truncation { shard, from } = pending.submission.entries[index] {
-                self.pending_submissions.iter_mut().for_each(|earlier_submission| earlier_submission.skip_truncated_frames(shard, from, usize::MAX));
+                self.pending_submissions.iter_mut().for_each(|earlier_submission| {
+                    earlier_submission.skip_truncated_frames(shard, from, usize::MAX)
+                });
                 pending.skip_truncated_frames(shard, from, index);
             }
         }
@@ -156,8 +158,10 @@ impl RoundWriter {
         }
         let is_empty_round = self.volume.staged_bytes() == 0;
         self.round_locations.clear();
-        let commit_result =
-            self.volume.reject_if_borrowed().and_then(|()| self.volume.commit_round(&mut self.round_locations));
+        let commit_result = self
+            .volume
+            .reject_if_borrowed()
+            .and_then(|()| self.volume.commit_round(&mut self.round_locations));
         shared.is_out_of_space.store(matches!(commit_result, Err(WriteError::NoSpace)), Ordering::Release);
         commit_result?;
         if !is_empty_round {
@@ -196,11 +200,14 @@ impl RoundWriter {
             }
         }
         drop(round_locations);
-        while let Some(completed_submission) =
-            self.pending_submissions.pop_front_if(|pending| pending.next_entry == pending.submission.entries.len())
+        while let Some(completed_submission) = self
+            .pending_submissions
+            .pop_front_if(|pending| pending.next_entry == pending.submission.entries.len())
         {
             shared.queued_bytes.fetch_sub(completed_submission.bytes, Ordering::Relaxed);
-            (completed_submission.submission.on_flushed)(Flushed { locations: completed_submission.locations });
+            (completed_submission.submission.on_flushed)(Flushed {
+                locations: completed_submission.locations,
+            });
         }
     }
 }

@@ -83,7 +83,8 @@ fn retained_data_survives_compaction_and_power_cuts() {
         partial_recoveries: files_skipped,
         frames_read,
     } = coverage;
-    let counts = [result, released_files, reused_files as u64, recoveries_without_index, files_skipped, frames_read];
+    let counts =
+        [result, released_files, reused_files as u64, recoveries_without_index, files_skipped, frames_read];
     assert!(
         std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > SEED_COUNT / 2),
         "{counts:?}"
@@ -225,7 +226,8 @@ fn truncation_survives_restart_at_replay_point() {
     };
     assert!(compaction(frame_file, &BTreeMap::new()).is_none(), "a writer that has ended knows of no log");
     assert!(compaction(frame_file, &volume.log_ends()).is_some(), "it is held for ever");
-    let last_round = compaction(truncation_file, &volume.log_ends()).expect("records alone").last_round_number();
+    let last_round =
+        compaction(truncation_file, &volume.log_ends()).expect("records alone").last_round_number();
     let released = volume.release(&[(truncation_file, last_round)], &[]).expect("release file");
     assert_eq!(released, [truncation_file]);
     volume.recycle(truncation_file).expect("recycle file");
@@ -476,9 +478,11 @@ impl Harness {
             self.index = Index::open(self.kv.clone()).expect("create index");
             self.coverage.recoveries_without_index += 1;
         }
-        let applied = |shard| self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        let applied =
+            |shard| self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
-        let open_result = Volume::open_at(Arc::new(self.disk.clone()), CONFIG, replay_point.as_ref(), &applied);
+        let open_result =
+            Volume::open_at(Arc::new(self.disk.clone()), CONFIG, replay_point.as_ref(), &applied);
         let (volume, recovered) = open_result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         self.coverage.partial_recoveries += u64::from(recovered.files_skipped > 0);
         assert!(recovered.damage.is_empty(), "seed {seed}: {:?}", recovered.damage);
@@ -503,7 +507,9 @@ impl Harness {
                 let frame = frame.unwrap_or_else(|error| panic!("seed {seed}: {shard} {first_seq}: {error}"));
                 if frame.header.kind != FrameKind::Checkpoint {
                     match log.get(first_seq.0 as usize - 1) {
-                        Some(written_frames) => assert_eq!(frame, *written_frames, "seed {seed}: {shard} {first_seq}"),
+                        Some(written_frames) => {
+                            assert_eq!(frame, *written_frames, "seed {seed}: {shard} {first_seq}")
+                        }
                         None => {
                             let reappeared = self.truncated_chain_hashes.contains(&frame.header.chain_hash.0);
                             assert!(!reappeared, "seed {seed}: {shard} {first_seq} was truncated");
@@ -518,7 +524,8 @@ impl Harness {
             let rows = self.index.state_rows(shard, &[], None, usize::MAX).expect("rows");
             assert_eq!(rows, expected_state_rows(log), "seed {seed}: {shard}");
             for stream in [RETAINED_STREAM, TRIMMED_STREAM] {
-                let written_frames: Vec<_> = log.iter().filter(|frame| frame.header.stream == stream).collect();
+                let written_frames: Vec<_> =
+                    log.iter().filter(|frame| frame.header.stream == stream).collect();
                 let end = written_frames.last().map_or(Offset::ZERO, |frame| frame.header.next_offset());
                 let state = self.index.lane(lane(shard, stream)).expect("a lane");
                 assert_eq!(
@@ -541,10 +548,14 @@ impl Harness {
                     stream == TRIMMED_STREAM || state.is_none_or(|state| state.start == start),
                     "seed {seed}: {shard}"
                 );
-                let retained_frames = written_frames.iter().filter(|frame| frame.header.next_offset() > start);
-                let indexed_frames = self.index.read_lane(lane(shard, stream), start, usize::MAX).expect("a lane");
+                let retained_frames =
+                    written_frames.iter().filter(|frame| frame.header.next_offset() > start);
+                let indexed_frames =
+                    self.index.read_lane(lane(shard, stream), start, usize::MAX).expect("a lane");
                 assert!(
-                    retained_frames.map(|frame| frame.header.seq).eq(indexed_frames.iter().map(|frame| frame.seq)),
+                    retained_frames
+                        .map(|frame| frame.header.seq)
+                        .eq(indexed_frames.iter().map(|frame| frame.seq)),
                     "seed {seed}: {shard} {stream}"
                 );
                 for indexed_frame in indexed_frames {
@@ -585,7 +596,11 @@ impl Harness {
                 let frame = reader.read_expecting(location, shard, seq).expect("read recovered frame");
                 if frame.header.kind == FrameKind::Checkpoint {
                     self.index
-                        .skip_dropped_run(shard, &DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)
+                        .skip_dropped_run(
+                            shard,
+                            &DroppedRun::from_checkpoint(&frame).expect("a checkpoint"),
+                            location,
+                        )
                         .expect("skip dropped range");
                 } else {
                     let run = [frame_effects(&frame, location)];

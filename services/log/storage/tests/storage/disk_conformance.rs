@@ -33,8 +33,16 @@ fn check_conformance(disk: &dyn Disk) {
     }
     for position in [16380u64, 16384, 1 << 40] {
         let mut read_buf = [0; 10];
-        assert_eq!(error_kind(file.read_at(&mut read_buf, position)), Err(ErrorKind::UnexpectedEof), "{position}");
-        assert_eq!(error_kind(file.read_at_uncached(&mut read_buf, position)), Err(ErrorKind::UnexpectedEof), "{position}");
+        assert_eq!(
+            error_kind(file.read_at(&mut read_buf, position)),
+            Err(ErrorKind::UnexpectedEof),
+            "{position}"
+        );
+        assert_eq!(
+            error_kind(file.read_at_uncached(&mut read_buf, position)),
+            Err(ErrorKind::UnexpectedEof),
+            "{position}"
+        );
     }
 
     // Zero ranges in the middle and at the end of the file.

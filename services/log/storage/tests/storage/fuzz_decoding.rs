@@ -5,7 +5,9 @@ use bytes::Bytes;
 use meridian_storage::record::Record;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::{FileHeader, file_name};
-use meridian_storage::{ChainHash, Disk, DiskIdentity, Entry, Frame, FrameHeader, Promise, Volume, VolumeConfig};
+use meridian_storage::{
+    ChainHash, Disk, DiskIdentity, Entry, Frame, FrameHeader, Promise, Volume, VolumeConfig,
+};
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq};
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -41,7 +41,10 @@ fn assert_golden(name: &str, bytes: &[u8]) {
         std::fs::write(&path, &actual_hex).unwrap();
     }
     let expected_hex = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(actual_hex, expected_hex, "{name}: what is written has changed; old volumes could not be read");
+    assert_eq!(
+        actual_hex, expected_hex,
+        "{name}: what is written has changed; old volumes could not be read"
+    );
 }
 
 fn sample_frame(kind: FrameKind) -> Frame {
@@ -184,8 +187,11 @@ fn volume_layout_is_stable() {
         VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
     assert_eq!(DiskIdentity::increment_boot(&*disk).unwrap(), Boot(1));
     let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
-    let frame =
-        Frame::build(header_fields(shard(0), Seq(1), LogEpoch(1)), ChainHash::GENESIS, Bytes::from_static(b"x"));
+    let frame = Frame::build(
+        header_fields(shard(0), Seq(1), LogEpoch(1)),
+        ChainHash::GENESIS,
+        Bytes::from_static(b"x"),
+    );
     volume.write_round(&[Entry::Frame(frame)]).unwrap();
     volume.write_idle_round().unwrap();
     let names = meridian_storage::Disk::list(&*disk).unwrap();

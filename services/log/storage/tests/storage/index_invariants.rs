@@ -34,8 +34,9 @@ fn single_lane_frames(workload: &mut Workload, count: usize) -> Vec<FrameEffects
 
 /// Appends `frame` with the next seq and a matching chain.
 fn push_chained(frames: &mut Vec<FrameEffects>, frame: FrameEffects) {
-    let (seq, chain_hash) =
-        frames.last().map_or((Seq(1), ChainHash::GENESIS), |last| (last.header.seq.next(), last.header.chain_hash));
+    let (seq, chain_hash) = frames
+        .last()
+        .map_or((Seq(1), ChainHash::GENESIS), |last| (last.header.seq.next(), last.header.chain_hash));
     let payload = Bytes::from(vec![7; frame.header.payload_len as usize]);
     let built_frame = Frame::build(FrameHeader { seq, ..frame.header }, chain_hash, payload);
     frames.push(FrameEffects { header: built_frame.header, ..frame });
@@ -51,7 +52,8 @@ fn matches_model_across_crashes() {
         for _ in 0..rng.random_range(1..60) {
             match rng.random_range(0..20) {
                 0 => {
-                    let durable_mark: Vec<_> = shards.iter().map(|&shard| index.durable_mark(shard)).collect();
+                    let durable_mark: Vec<_> =
+                        shards.iter().map(|&shard| index.durable_mark(shard)).collect();
                     kv.crash();
                     index = Index::open(kv.clone()).expect("reopen index after crash");
                     for (&shard, durable_mark) in shards.iter().zip(durable_mark) {
@@ -69,7 +71,8 @@ fn matches_model_across_crashes() {
                 }
                 _ => {
                     let shard = shards[rng.random_range(0..shards.len())];
-                    let from = index.applied_mark(shard).expect("a mark").map_or(Seq(1), |mark| mark.seq.next());
+                    let from =
+                        index.applied_mark(shard).expect("a mark").map_or(Seq(1), |mark| mark.seq.next());
                     let run = workload.frames(shard, from, rng.random_range(0..20));
                     index.apply(shard, run).expect("apply frames");
                 }
@@ -117,12 +120,18 @@ fn applying_invalid_frames_leaves_index_unchanged() {
         (with_gap, IndexError::LaneGap { lane, end, got: end.plus(1), seq }),
         (with_overlap, IndexError::LaneGap { lane, end, got: Offset(end.0 - 1), seq }),
         (without_events, IndexError::InvalidEventCount { lane, seq, events: 0 }),
-        (from_other_shard.clone(), IndexError::WrongShard { shard, got: from_other_shard[1].header.shard_id(), seq }),
+        (
+            from_other_shard.clone(),
+            IndexError::WrongShard { shard, got: from_other_shard[1].header.shard_id(), seq },
+        ),
         (with_broken_chain, IndexError::ChainMismatch { shard, seq }),
     ];
     for (run, expected) in cases {
         assert_eq!(index.apply(shard, &run), Err(expected));
-        assert_eq!((index.applied_mark(shard), index.lane(lane), index.locations(shard, Seq(0), 99)), state_before);
+        assert_eq!(
+            (index.applied_mark(shard), index.lane(lane), index.locations(shard, Seq(0), 99)),
+            state_before
+        );
     }
     index.apply(shard, &valid_frames[2..]).expect("apply valid frames");
     assert_eq!(index.applied_mark(shard), Ok(valid_frames.last().map(mark_of)));
@@ -139,7 +148,12 @@ fn rejects_lane_in_second_shard() {
     frame.header.shard = ShardNo(home_shard.no.0 ^ 1);
     push_chained(&mut moved_frames, frame.clone());
     let other_shard = frame.header.shard_id();
-    let error = IndexError::LaneShardMismatch { lane: frame.header.lane(), home: home_shard, got: other_shard, seq: Seq(1) };
+    let error = IndexError::LaneShardMismatch {
+        lane: frame.header.lane(),
+        home: home_shard,
+        got: other_shard,
+        seq: Seq(1),
+    };
     assert_eq!(index.apply(other_shard, &moved_frames), Err(error));
 }
 
@@ -214,7 +228,9 @@ fn concurrent_appliers_apply_each_run_once() {
                             Ok(()) => return true,
                             // Retry while earlier frames are missing, and give up if the other thread has already
                             // applied these.
-                            Err(IndexError::OutOfOrder { expected, got: other_shard, .. }) if expected < other_shard => {
+                            Err(IndexError::OutOfOrder { expected, got: other_shard, .. })
+                                if expected < other_shard =>
+                            {
                                 std::thread::yield_now();
                             }
                             Err(IndexError::OutOfOrder { .. }) => return false,
@@ -335,14 +351,21 @@ fn upgrades_format_1_index() {
             let frames = workload.frames(shard, Seq(1), 250).to_vec();
             let relocations: Vec<_> = (frames.iter().step_by(3))
                 .map(|frame| {
-                    (frame.header, FrameLocation { file_number: 1000 + frame.location.file_number, ..frame.location })
+                    (
+                        frame.header,
+                        FrameLocation { file_number: 1000 + frame.location.file_number, ..frame.location },
+                    )
                 })
                 .collect();
             index.relocate(shard, &relocations).expect("relocate applied frames");
             let locations = index.locations(shard, Seq(1), usize::MAX).expect("places");
             assert_eq!(locations.len(), frames.len());
             for (number, ((seq, location), frame)) in locations.into_iter().zip(&frames).enumerate() {
-                let file_number = if number % 3 == 0 { 1000 + frame.location.file_number } else { frame.location.file_number };
+                let file_number = if number % 3 == 0 {
+                    1000 + frame.location.file_number
+                } else {
+                    frame.location.file_number
+                };
                 assert_eq!(
                     (seq, location),
                     (frame.header.seq, FrameLocation { file_number, ..frame.location }),
@@ -357,8 +380,10 @@ fn upgrades_format_1_index() {
             // The second of two relocations names the wrong frame, so neither takes effect.
             let events = frames.iter().find(|frame| frame.header.events > 0).expect("a frame of events");
             let seq = events.header.seq.next();
-            let wrong_relocation =
-                (FrameHeader { seq, ..events.header }, FrameLocation { file_number: 5000, ..events.location });
+            let wrong_relocation = (
+                FrameHeader { seq, ..events.header },
+                FrameLocation { file_number: 5000, ..events.location },
+            );
             let state_before = index.locations(shard, Seq(1), usize::MAX);
             let error = index.relocate(shard, &[(frames[1].header, wrong_relocation.1), wrong_relocation]);
             assert_eq!(error, Err(IndexError::NotApplied { shard, seq }), "seed {seed}");
@@ -383,7 +408,10 @@ fn error_identifies_damaged_row() {
     put(&*kv, Family::Marks, &keys::shard(shard), &[1, 2, 3]);
     assert_eq!(index.applied_mark(shard), Err(row_error(RowError::Short)));
     assert_eq!(index.applied_marks(), Err(row_error(RowError::Short)));
-    assert_eq!(index.apply(shard, Workload::new(6).frames(shard, Seq(1), 1)), Err(row_error(RowError::Short)));
+    assert_eq!(
+        index.apply(shard, Workload::new(6).frames(shard, Seq(1), 1)),
+        Err(row_error(RowError::Short))
+    );
     put(&*kv, Family::Marks, &keys::shard(shard), &[200, 2, 3]);
     assert_eq!(index.applied_mark(shard), Err(row_error(RowError::Version(200))));
 }

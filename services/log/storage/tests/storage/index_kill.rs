@@ -93,14 +93,18 @@ fn flushed_rows_survive_kills() {
         // opening.
         let wait_for_first_apply = rng.random_bool(0.8);
         let kill_delay = Duration::from_millis(rng.random_range(0..250));
-        let (applied_marks, flushed_marks) = run_and_kill(dir.path(), seed, kill_number, wait_for_first_apply, kill_delay);
+        let (applied_marks, flushed_marks) =
+            run_and_kill(dir.path(), seed, kill_number, wait_for_first_apply, kill_delay);
         let index = open(dir.path());
         for (shard_index, shard) in shards().into_iter().enumerate() {
             let recovered_seq = index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
             let mark_in = |marks: &AppliedSeqs| marks.get(&shard_index).copied().unwrap_or(Seq::ZERO);
             let durable_seq = mark_in(&flushed_marks).max(mark_in(&marks_at_open));
             let context = format!("seed {seed}, kill {kill_number}, shard {shard}");
-            assert!(recovered_seq >= durable_seq, "{context}: {recovered_seq} is applied, {durable_seq} was flushed");
+            assert!(
+                recovered_seq >= durable_seq,
+                "{context}: {recovered_seq} is applied, {durable_seq} was flushed"
+            );
             // Allow up to 30 more frames, because the child may have applied them without yet reporting it.
             let reported_seq = mark_in(&applied_marks).max(durable_seq);
             assert!(
@@ -122,7 +126,13 @@ fn flushed_rows_survive_kills() {
 }
 
 /// Runs and kills a child. Returns the applied and flushed marks that it reported.
-fn run_and_kill(dir: &Path, seed: u64, kill_number: u64, wait_for_first_apply: bool, kill_delay: Duration) -> (AppliedSeqs, AppliedSeqs) {
+fn run_and_kill(
+    dir: &Path,
+    seed: u64,
+    kill_number: u64,
+    wait_for_first_apply: bool,
+    kill_delay: Duration,
+) -> (AppliedSeqs, AppliedSeqs) {
     let program = std::env::current_exe().expect("this program");
     let mut child = Command::new(program)
         .args(["--exact", "index_kill::flushed_rows_survive_kills", "--nocapture", "--test-threads", "1"])

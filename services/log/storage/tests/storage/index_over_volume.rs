@@ -145,7 +145,11 @@ fn ignores_invalid_replay_point() {
             Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point, &applied).expect(case).1
         };
         let (partial_recovery, full_recovery) = (open(replay_point.as_ref()), open(None));
-        assert_eq!((&partial_recovery.shards, &partial_recovery.promises), (&full_recovery.shards, &full_recovery.promises), "{case}");
+        assert_eq!(
+            (&partial_recovery.shards, &partial_recovery.promises),
+            (&full_recovery.shards, &full_recovery.promises),
+            "{case}"
+        );
         assert_eq!(partial_recovery.files_skipped > 0, case == "nothing", "{case}");
         let damaging_cases =
             ["a file is lost", "a header is damaged", "the file to begin at has another header"];
@@ -232,7 +236,10 @@ impl Harness {
             for _ in 0..self.rng.random_range(0..4) {
                 let last = log.values().next_back().map(|(header, _)| *header);
                 let frame = next_frame(shard, last.as_ref(), &mut self.rng);
-                log.insert(frame.header.seq, (frame.header, FrameLocation { file_number: 0, byte_offset: 0, len: 0 }));
+                log.insert(
+                    frame.header.seq,
+                    (frame.header, FrameLocation { file_number: 0, byte_offset: 0, len: 0 }),
+                );
                 headers.push(Some(frame.header));
                 entries.push(Entry::Frame(frame));
             }
@@ -251,8 +258,10 @@ impl Harness {
         let Some(log) = self.logs.get(&shard) else { return };
         let unapplied_frames = log.range((Bound::Excluded(self.applied_seq(shard)), Bound::Unbounded));
         let count = self.rng.random_range(0..6);
-        let run: Vec<FrameEffects> =
-            unapplied_frames.take(count).map(|(_, (header, location))| frame_effects(header, *location)).collect();
+        let run: Vec<FrameEffects> = unapplied_frames
+            .take(count)
+            .map(|(_, (header, location))| frame_effects(header, *location))
+            .collect();
         self.index.apply(shard, &run).expect("apply frames");
     }
 
@@ -270,13 +279,15 @@ impl Harness {
 
     /// Opens the volume, checks the index against it, and replays the frames above the marks.
     fn recover(&mut self) -> Volume {
-        let applied = |shard| self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        let applied =
+            |shard| self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let disk = || Arc::new(self.disk.clone());
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
         let (_, full_recovery) = Volume::open(disk(), CONFIG, &applied).expect("open volume after power cut");
         // Recovery from a replay point must match a full recovery.
-        let (partial_volume, partial_recovery) = Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied)
-            .expect("open volume at replay point");
+        let (partial_volume, partial_recovery) =
+            Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied)
+                .expect("open volume at replay point");
         assert_eq!(partial_recovery.shards, full_recovery.shards, "seed {}, {replay_point:?}", self.seed);
         assert_eq!(partial_recovery.promises, full_recovery.promises, "seed {}, {replay_point:?}", self.seed);
         self.coverage.partial_recoveries += u64::from(partial_recovery.files_skipped > 0);
@@ -293,7 +304,8 @@ impl Harness {
         assert!(recovered.damage.is_empty(), "seed {seed}: {:?}", recovered.damage);
 
         for (shard, mark) in self.index.applied_marks().expect("marks") {
-            let last_seq = recovered.shards.get(&shard).and_then(|shard| shard.last_header).map(|header| header.seq);
+            let last_seq =
+                recovered.shards.get(&shard).and_then(|shard| shard.last_header).map(|header| header.seq);
             assert!(
                 last_seq >= Some(mark.seq),
                 "seed {seed}: {shard} is applied to {}, stored to {last_seq:?}",
@@ -322,8 +334,11 @@ impl Harness {
                 self.coverage.replayed_frames += 1;
             }
             self.coverage.index_behind += u64::from(!recovered_shard.frames.is_empty());
-            let run: Vec<FrameEffects> =
-                recovered_shard.frames.iter().map(|(seq, location)| frame_effects(&log[seq].0, *location)).collect();
+            let run: Vec<FrameEffects> = recovered_shard
+                .frames
+                .iter()
+                .map(|(seq, location)| frame_effects(&log[seq].0, *location))
+                .collect();
             // Leave some frames unapplied, as if they were not yet known to be committed.
             let run = &run[..self.rng.random_range(0..=run.len())];
             self.index.apply(shard, run).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -356,7 +371,11 @@ fn next_frame(shard: ShardId, last_header: Option<&FrameHeader>, rng: &mut StdRn
         chain_hash: ChainHash::GENESIS,
     };
     let payload = vec![rng.random(); rng.random_range(0..3_000)];
-    Frame::build(fields, last_header.map_or(ChainHash::GENESIS, |last_header| last_header.chain_hash), Bytes::from(payload))
+    Frame::build(
+        fields,
+        last_header.map_or(ChainHash::GENESIS, |last_header| last_header.chain_hash),
+        Bytes::from(payload),
+    )
 }
 
 fn frame_effects(header: &FrameHeader, location: FrameLocation) -> FrameEffects {

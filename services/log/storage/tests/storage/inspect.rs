@@ -10,8 +10,8 @@ use crate::common::{VolumeModel, export_files, formatted_disk, frame, seeds, sha
 use meridian_storage::index::{Index, KeyValue as _, RocksConfig, RocksKeyValue};
 use meridian_storage::inspect::{StoredIndex, StoredVolume, list_files, scan_file};
 use meridian_storage::{
-    AppliedMark, ChainHash, DamageKind, Disk as _, DiskIdentity, DroppedRun, Entry, FrameEffects, IdentityError,
-    Promise, ReadOnlyDisk, ScannedEntry, SimDisk, Volume, VolumeConfig, VolumeError,
+    AppliedMark, ChainHash, DamageKind, Disk as _, DiskIdentity, DroppedRun, Entry, FrameEffects,
+    IdentityError, Promise, ReadOnlyDisk, ScannedEntry, SimDisk, Volume, VolumeConfig, VolumeError,
 };
 use meridian_types::{Boot, Hlc, LeaderEpoch, LogEpoch, Offset, Seq, Timestamp};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -65,8 +65,16 @@ fn summarises_surviving_frames() {
             let epochs: Vec<_> =
                 log.iter().map(|(frame, _)| (frame.header.log_epoch, frame.header.seq)).collect();
             assert_eq!(shard_contents.epochs, epochs, "seed {seed}: {id}");
-            assert_eq!(shard_contents.first_seq, log.first().map_or(Seq::ZERO, |_| Seq(1)), "seed {seed}: {id}");
-            assert_eq!(shard_contents.truncations, truncations.get(id).copied().unwrap_or(0), "seed {seed}: {id}");
+            assert_eq!(
+                shard_contents.first_seq,
+                log.first().map_or(Seq::ZERO, |_| Seq(1)),
+                "seed {seed}: {id}"
+            );
+            assert_eq!(
+                shard_contents.truncations,
+                truncations.get(id).copied().unwrap_or(0),
+                "seed {seed}: {id}"
+            );
             let ends = log.last().map(|(frame, _)| (frame.header.lane(), frame.header.next_offset()));
             let lane = report.contents.lanes.iter().find(|(_, lane)| lane.shard == *id);
             assert_eq!(lane.map(|(lane, report)| (*lane, report.end)), ends, "seed {seed}: {id}");
@@ -160,7 +168,10 @@ fn reports_damage_in_files_that_startup_skips() {
     assert!(snapshot_before == snapshot_dir(&index), "a look changes nothing");
     assert_eq!(stored_index.format, Some(2));
     assert_eq!(stored_index.marks[&shard(0)].seq, Seq(30));
-    assert!(stored_index.lanes.values().all(|lane| lane.end == Offset(300)) && stored_index.replay_point.is_some());
+    assert!(
+        stored_index.lanes.values().all(|lane| lane.end == Offset(300))
+            && stored_index.replay_point.is_some()
+    );
 
     // Flip a bit in the first frame's payload.
     disk.flip_bits(&meridian_storage::volume::file_name(1), locations[0].byte_offset + 100, 1);
@@ -212,7 +223,9 @@ fn reports_missing_file_numbers() {
         }
         let report = read(&read_only).unwrap();
         let missing_for = |kind: &DamageKind| match kind {
-            DamageKind::Rounds { first: first_round, last: last_number } => report.contents.missing_files(*first_round, *last_number),
+            DamageKind::Rounds { first: first_round, last: last_number } => {
+                report.contents.missing_files(*first_round, *last_number)
+            }
             other => panic!("{other:?}"),
         };
         report.full_recovery.damage.iter().map(|damage| missing_for(&damage.kind)).collect::<Vec<_>>()
@@ -276,7 +289,9 @@ fn works_read_only_and_fails_like_startup() {
     // A file cut short after its last write has lost no data, so it is not damaged.
     std::fs::File::options().write(true).open(dir.path().join(&name)).unwrap().set_len(10 * 4096).unwrap();
     let truncated_report = read(&read_only).unwrap();
-    assert!(truncated_report.contents.files[0].is_truncated && truncated_report.full_recovery.damage.is_empty());
+    assert!(
+        truncated_report.contents.files[0].is_truncated && truncated_report.full_recovery.damage.is_empty()
+    );
     std::fs::remove_file(dir.path().join(&name)).unwrap();
     assert!(matches!(read(&read_only), Err(VolumeError::FilesMissing)));
     std::fs::write(dir.path().join("volume.meta"), vec![0; 8192]).unwrap();

@@ -8,8 +8,8 @@ use meridian_storage::inspect::{StoredIndex, StoredVolume};
 use meridian_storage::round::RoundHeader;
 use meridian_storage::volume::{file_name, file_number};
 use meridian_storage::{
-    BLOCK_BYTES, ChainHash, Disk as _, DiskIdentity, Entry, Frame, PowerLoss, Promise, ReadOnlyDisk, Recovered, Secret,
-    SimDisk, Volume, VolumeConfig, WriteError,
+    BLOCK_BYTES, ChainHash, Disk as _, DiskIdentity, Entry, Frame, PowerLoss, Promise, ReadOnlyDisk,
+    Recovered, Secret, SimDisk, Volume, VolumeConfig, WriteError,
 };
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -105,7 +105,8 @@ impl TestLog {
         let numbers = names.iter().filter_map(|name| file_number(name));
         let rounds = numbers.flat_map(|number| {
             let bytes = self.disk.contents(&file_name(number)).expect("a file");
-            let round = |offset| RoundHeader::decode_any_generation(&bytes[offset..], &secret(), offset as u64).ok();
+            let round =
+                |offset| RoundHeader::decode_any_generation(&bytes[offset..], &secret(), offset as u64).ok();
             let rounds: Vec<_> = (0..bytes.len()).step_by(BLOCK_BYTES).filter_map(round).collect();
             rounds.into_iter().filter(move |round| round.generation != number)
         });
@@ -118,7 +119,8 @@ fn inspect(disk: &SimDisk) -> Recovered {
     let dir = tempfile::tempdir().expect("create a directory");
     export_files(disk, dir.path());
     let inspected = Arc::new(ReadOnlyDisk::open(dir.path()).expect("open the directory"));
-    let recovered_state = StoredVolume::read(&inspected, &StoredIndex::default(), &|_| {}).expect("inspect volume");
+    let recovered_state =
+        StoredVolume::read(&inspected, &StoredIndex::default(), &|_| {}).expect("inspect volume");
     assert!(recovered_state.contents.corrupt_frames.is_empty());
     recovered_state.full_recovery
 }
@@ -134,7 +136,8 @@ fn stale_rounds_never_reappear() {
             let (mut volume, recovered) = log.open();
             if !log.matches_recovered(&volume, &recovered) {
                 // The write in flight at the crash survived whole, so add it to the model.
-                let payload = recovered.shards[&shard_id()].last_header.expect("a frame").payload_len as usize;
+                let payload =
+                    recovered.shards[&shard_id()].last_header.expect("a frame").payload_len as usize;
                 let (frames, promise) = log.next_round(payload);
                 log.frames.extend(frames);
                 log.promise = Some(promise);
@@ -166,7 +169,8 @@ fn stale_rounds_never_reappear() {
         }
         if seed.is_multiple_of(50) {
             let inspected = inspect(&log.disk);
-            let recovered_state = Volume::open(log.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open volume").1;
+            let recovered_state =
+                Volume::open(log.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open volume").1;
             assert_eq!(inspected, recovered_state, "seed {seed}");
         }
     }
@@ -202,7 +206,12 @@ fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
         let tail_range = 8 * BLOCK_BYTES..;
         let is_same_file = |bytes: &&Vec<u8>| {
             bytes[tail_range.clone()] == new_contents[tail_range.clone()]
-                && RoundHeader::decode_any_generation(&bytes[2 * BLOCK_BYTES..], &secret(), 2 * BLOCK_BYTES as u64).is_ok()
+                && RoundHeader::decode_any_generation(
+                    &bytes[2 * BLOCK_BYTES..],
+                    &secret(),
+                    2 * BLOCK_BYTES as u64,
+                )
+                .is_ok()
         };
         if let Some(old_contents) = spare_files.values().find(is_same_file) {
             for _ in 0..2 {
@@ -221,7 +230,10 @@ fn stale_entries_are_not_accepted_after_lost_write() {
     let (log, file, old_contents) = log_in_recycled_file();
     let name = file_name(file);
     let new_contents = log.disk.contents(&name).expect("a file");
-    let is_written = |block: &usize| new_contents[block * BLOCK_BYTES..][..BLOCK_BYTES] != old_contents[block * BLOCK_BYTES..][..BLOCK_BYTES];
+    let is_written = |block: &usize| {
+        new_contents[block * BLOCK_BYTES..][..BLOCK_BYTES]
+            != old_contents[block * BLOCK_BYTES..][..BLOCK_BYTES]
+    };
     let blocks: Vec<usize> = (2..new_contents.len() / BLOCK_BYTES).filter(is_written).collect();
     assert!(blocks.len() >= 6);
     let intact_frames = inspect(&log.disk).shards[&shard_id()].frames.clone();
@@ -257,7 +269,10 @@ fn stale_entries_are_not_accepted_after_lost_write() {
         );
         for seq in lost_seqs {
             let is_missing = recovered_state.missing_seqs.iter().any(|missing| missing.contains(&seq));
-            assert!(is_missing || recovered_state.unsure_from.is_some_and(|from| from <= seq), "block {block}: {seq}");
+            assert!(
+                is_missing || recovered_state.unsure_from.is_some_and(|from| from <= seq),
+                "block {block}: {seq}"
+            );
         }
     }
     assert!(begins_with_a_record > 0, "the test aims right");
@@ -333,7 +348,10 @@ fn old_records_do_not_complete_a_torn_round() {
         volume.write_round(&promises(2)).unwrap();
         let leftover_block = disk.contents(&file).unwrap()[2 * BLOCK_BYTES..3 * BLOCK_BYTES].to_vec();
         let raw_file = disk.open(&file).unwrap();
-        raw_file.write_at(&leftover_block, 4 * BLOCK_BYTES as u64).and_then(|()| raw_file.sync_data()).unwrap();
+        raw_file
+            .write_at(&leftover_block, 4 * BLOCK_BYTES as u64)
+            .and_then(|()| raw_file.sync_data())
+            .unwrap();
 
         disk.crash_at(disk.ops() + 1 + seed % 4);
         let _ = volume.write_round(&promises(3));

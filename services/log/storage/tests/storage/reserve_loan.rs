@@ -32,7 +32,8 @@ impl RunningWriter {
         let (volume, recovered) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
         assert!(recovered.damage.is_empty());
         let last_header = recovered.shards.get(&shard(0)).and_then(|shard| shard.last_header);
-        let (next_seq, reader) = (last_header.map_or(Seq(1), |last_header| last_header.seq.next()), volume.reader());
+        let (next_seq, reader) =
+            (last_header.map_or(Seq(1), |last_header| last_header.seq.next()), volume.reader());
         let on_fatal = Box::new(|error| panic!("{error}"));
         let (handle, thread) = VolumeWriter::spawn(volume, WriterConfig::default(), on_fatal).unwrap();
         Self { handle, thread, reader, next_seq }
@@ -55,7 +56,8 @@ impl RunningWriter {
     /// Rewrites `frames` repeatedly until space runs out. Returns the file number of each copy.
     fn rewrite_until_full(&self, frames: &[Frame], may_borrow: bool) -> Vec<u64> {
         let moved_entries: Vec<Entry> = frames.iter().cloned().map(Entry::Moved).collect();
-        let written_locations = std::iter::from_fn(|| self.handle.write_priority_entries(&moved_entries, may_borrow).unwrap());
+        let written_locations =
+            std::iter::from_fn(|| self.handle.write_priority_entries(&moved_entries, may_borrow).unwrap());
         written_locations.flatten().flatten().map(|location| location.file_number).collect()
     }
 }
@@ -87,7 +89,10 @@ fn blocked_writes_do_not_use_borrowed_file() {
 
     let files_without_loan = writer.rewrite_until_full(&frames[..8], false);
     let files_with_loan = writer.rewrite_until_full(&frames[..8], true);
-    assert!(files_without_loan.len() < files_with_loan.len(), "what was left of the last file, and then a whole one");
+    assert!(
+        files_without_loan.len() < files_with_loan.len(),
+        "what was left of the last file, and then a whole one"
+    );
     assert!(
         files_with_loan.iter().all(|file| *file == files_with_loan[0]),
         "only one file is lent; the next stays in reserve"
@@ -119,7 +124,11 @@ fn borrowed_file_stays_reserved_after_restart() {
     let (last_file, _) = writer.reader.write_position();
     while writer.reader.write_position().0 == last_file {
         let moved_entries = Entry::Moved(frames[0].clone());
-        writer.handle.write_priority_entries(&[moved_entries], true).unwrap().expect("a file should be borrowed");
+        writer
+            .handle
+            .write_priority_entries(&[moved_entries], true)
+            .unwrap()
+            .expect("a file should be borrowed");
     }
     writer.stop();
 

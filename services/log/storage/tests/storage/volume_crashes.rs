@@ -149,7 +149,8 @@ impl Harness {
                 1 if matches!(volume.fill_pool(), Err(WriteError::Fatal(_))) => return,
                 2 => {
                     for (shard_no, applied) in self.applied_seqs.iter_mut().enumerate() {
-                        let log = self.acked_model.shards.get(&shard(shard_no as u16)).map_or(0, Vec::len) as u64;
+                        let log =
+                            self.acked_model.shards.get(&shard(shard_no as u16)).map_or(0, Vec::len) as u64;
                         *applied = self.rng.random_range(*applied..=log);
                     }
                 }
@@ -173,7 +174,11 @@ impl Harness {
                     self.in_flight_model = Some(model);
                     // Fault 9: the volume stays failed even though the disk works again.
                     let retry_result = volume.write_round(&entries);
-                    assert!(matches!(retry_result, Err(WriteError::Fatal(_))), "seed {}: {retry_result:?}", self.seed);
+                    assert!(
+                        matches!(retry_result, Err(WriteError::Fatal(_))),
+                        "seed {}: {retry_result:?}",
+                        self.seed
+                    );
                     assert!(volume.write_idle_round().is_err() && volume.fill_pool().is_err());
                     return;
                 }
@@ -435,8 +440,11 @@ fn truncated_frame_never_reappears() {
                 let mut updated_model = model.clone();
                 let mut round = Vec::new();
                 for _ in 0..4 {
-                    let frame =
-                        Entry::Frame(updated_model.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 900]));
+                    let frame = Entry::Frame(updated_model.next_frame(
+                        shard(0),
+                        LogEpoch(epoch),
+                        vec![epoch as u8; 900],
+                    ));
                     updated_model.apply(std::slice::from_ref(&frame), None);
                     round.push(frame);
                 }

@@ -6,16 +6,17 @@
 use std::sync::Arc;
 
 use crate::common::{
-    VOLUME_SECRET, VolumeModel, export_files, formatted_disk, frame, header_fields, seeds, shard, snapshot_dir,
+    VOLUME_SECRET, VolumeModel, export_files, formatted_disk, frame, header_fields, seeds, shard,
+    snapshot_dir,
 };
 use bytes::Bytes;
 use meridian_storage::inspect::{StoredIndex, StoredVolume};
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    BLOCK_BYTES, ChainHash, DamageKind, Disk, DiskIdentity, Entry, FRAME_HEADER_BYTES, Frame, FrameLocation, PowerLoss,
-    Promise, ReadError, ReadOnlyDisk, Recovered, Secret, SimDisk, Volume, VolumeConfig, VolumeError,
-    VolumeReader,
+    BLOCK_BYTES, ChainHash, DamageKind, Disk, DiskIdentity, Entry, FRAME_HEADER_BYTES, Frame, FrameLocation,
+    PowerLoss, Promise, ReadError, ReadOnlyDisk, Recovered, Secret, SimDisk, Volume, VolumeConfig,
+    VolumeError, VolumeReader,
 };
 use meridian_types::{Boot, ClusterUuid, DiskUuid, LeaderEpoch, LogEpoch, NodeId, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -44,7 +45,11 @@ fn round_headers(disk: &SimDisk, name: &str) -> Vec<RoundHeader> {
     let mut byte_offset = BLOCK_BYTES;
     let mut headers = Vec::new();
     while byte_offset < bytes.len() {
-        let Ok(header) = RoundHeader::decode_any_generation(&bytes[byte_offset..], &secret(), byte_offset as u64) else { break };
+        let Ok(header) =
+            RoundHeader::decode_any_generation(&bytes[byte_offset..], &secret(), byte_offset as u64)
+        else {
+            break;
+        };
         byte_offset += header.padded_len() as usize;
         headers.push(header);
     }
@@ -92,7 +97,11 @@ fn build_volume(seed: u64, rng: &mut Rng) -> (Arc<SimDisk>, VolumeModel) {
 }
 
 /// Checks that every acknowledged frame and promise is either intact or reported as damaged.
-fn check_intact_or_reported(model: &VolumeModel, recovered: &Recovered, reader: &VolumeReader) -> Result<(), String> {
+fn check_intact_or_reported(
+    model: &VolumeModel,
+    recovered: &Recovered,
+    reader: &VolumeReader,
+) -> Result<(), String> {
     for (id, promise) in &model.promises {
         if recovered.promises.get(id) != Some(promise) && !recovered.has_hidden_entries {
             return Err(format!("{id}: its promise was lost silently"));
@@ -108,14 +117,20 @@ fn check_intact_or_reported(model: &VolumeModel, recovered: &Recovered, reader: 
         let is_unsure = |seq: Seq| recovered_shard.unsure_from.is_some_and(|from| from <= seq);
         for (frame, _) in log {
             let seq = frame.header.seq;
-            let location =
-                recovered_shard.frames.iter().find(|(frame_seq, _)| *frame_seq == seq).map(|(_, location)| *location);
-            let is_reported = recovered_shard.missing_seqs.iter().any(|range| range.contains(&seq)) || is_unsure(seq);
+            let location = recovered_shard
+                .frames
+                .iter()
+                .find(|(frame_seq, _)| *frame_seq == seq)
+                .map(|(_, location)| *location);
+            let is_reported =
+                recovered_shard.missing_seqs.iter().any(|range| range.contains(&seq)) || is_unsure(seq);
             match location.map(|location| reader.read_expecting(location, *id, seq)) {
                 Some(Ok(read)) if read == *frame => {}
                 Some(Ok(_)) if is_unsure(seq) => {}
                 None if is_reported => {}
-                other => return Err(format!("{id}:{seq} of {}: {other:?} in {recovered_shard:?}", log.len())),
+                other => {
+                    return Err(format!("{id}:{seq} of {}: {other:?} in {recovered_shard:?}", log.len()));
+                }
             }
         }
         if let Some((seq, _)) =
@@ -198,7 +213,8 @@ fn reports_mid_log_damage_without_truncating() {
             );
         }
         let reader = volume.reader();
-        check_intact_or_reported(&model, &recovered, &reader).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
+        check_intact_or_reported(&model, &recovered, &reader)
+            .unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
         assert_eq!(recovered.torn_tail, None, "seed {seed}: damage was taken for a torn tail");
         hidden += u64::from(recovered.has_hidden_entries);
         unsure += recovered.shards.values().filter(|shard| shard.unsure_from.is_some()).count();
@@ -231,10 +247,16 @@ fn reports_mid_log_damage_without_truncating() {
         let mut written_frames: Vec<(ShardId, Frame)> = Vec::new();
         for _ in 0..8 {
             let id = shard(rng.random_range(0..3));
-            let last_written =
-                written_frames.iter().rev().find(|(shard_id, _)| *shard_id == id).map(|(_, frame)| frame.header);
-            let last = last_written.or_else(|| recovered.shards.get(&id).and_then(|recovered_shard| recovered_shard.last_header));
-            let (seq, chain_hash) = last.map_or((Seq(1), ChainHash::GENESIS), |last| (last.seq.next(), last.chain_hash));
+            let last_written = written_frames
+                .iter()
+                .rev()
+                .find(|(shard_id, _)| *shard_id == id)
+                .map(|(_, frame)| frame.header);
+            let last = last_written.or_else(|| {
+                recovered.shards.get(&id).and_then(|recovered_shard| recovered_shard.last_header)
+            });
+            let (seq, chain_hash) =
+                last.map_or((Seq(1), ChainHash::GENESIS), |last| (last.seq.next(), last.chain_hash));
             let next_frame = frame(id, seq, LogEpoch(1000), chain_hash, vec![3; 3000]);
             volume.write_round(&[Entry::Frame(next_frame.clone())]).unwrap();
             written_frames.push((id, next_frame));
@@ -295,7 +317,10 @@ fn every_read_detects_bit_flips() {
         (out_of_bounds.file_number, out_of_bounds.byte_offset, out_of_bounds.len) = (file, byte_offset, len);
         assert!(matches!(reader.read(out_of_bounds), Err(ReadError::OutOfBounds(_))), "{out_of_bounds:?}");
         assert!(
-            matches!(reader.read_extent(out_of_bounds, out_of_bounds).read(out_of_bounds), Err(ReadError::OutOfBounds(_))),
+            matches!(
+                reader.read_extent(out_of_bounds, out_of_bounds).read(out_of_bounds),
+                Err(ReadError::OutOfBounds(_))
+            ),
             "{out_of_bounds:?}"
         );
     }
@@ -326,8 +351,11 @@ fn extent_reads_match_single_reads() {
     }
     // Only the damaged frame fails; its neighbours are still readable.
     disk.flip_bits(&file_name(locations[100].file_number), locations[100].byte_offset + 3, 1);
-    let file: Vec<FrameLocation> =
-        locations.iter().copied().filter(|location| location.file_number == locations[100].file_number).collect();
+    let file: Vec<FrameLocation> = locations
+        .iter()
+        .copied()
+        .filter(|location| location.file_number == locations[100].file_number)
+        .collect();
     let read = reader.read_extent(file[0], *file.last().unwrap());
     for location in file {
         assert_eq!(read.read(location).is_err(), location == locations[100], "{location:?}");
@@ -399,14 +427,23 @@ fn frame_replaced_below_doubt_is_not_missing() {
         ));
     }
     let doubt = |from| Entry::Doubt { shard: shard(0), from };
-    let [first_frame, second_frame, replacement_frame] = <[_; 3]>::try_from(frames).unwrap().map(Entry::Frame);
+    let [first_frame, second_frame, replacement_frame] =
+        <[_; 3]>::try_from(frames).unwrap().map(Entry::Frame);
     volume.write_round(&[first_frame, second_frame, doubt(Some(Seq(3)))]).unwrap();
     volume.write_round(&[Entry::Truncation { shard: shard(0), from: Seq(2) }]).unwrap();
     volume.write_round(&[doubt(Some(Seq(3))), replacement_frame, doubt(None)]).unwrap();
     volume.write_idle_round().unwrap();
     drop(volume);
     let recovered_shard = open(&disk).1.shards.remove(&shard(0)).unwrap();
-    assert_eq!((recovered_shard.end_seq, recovered_shard.missing_seqs, recovered_shard.unsure_from, recovered_shard.doubt_from), (Seq(2), vec![], None, None));
+    assert_eq!(
+        (
+            recovered_shard.end_seq,
+            recovered_shard.missing_seqs,
+            recovered_shard.unsure_from,
+            recovered_shard.doubt_from
+        ),
+        (Seq(2), vec![], None, None)
+    );
 }
 
 #[test]
@@ -503,13 +540,23 @@ fn rounds_of_another_generation_are_free_space() {
     volume.write_round(&[Entry::Frame(first_frame.clone())]).unwrap();
     // Build the file's next round as an earlier generation would have written it.
     let mut stale_round = RoundBuilder::new(BLOCK_BYTES);
-    stale_round.push(&Entry::Frame(frame(shard(0), Seq(2), LogEpoch(1), first_frame.header.chain_hash, vec![2; 10])));
+    stale_round.push(&Entry::Frame(frame(
+        shard(0),
+        Seq(2),
+        LogEpoch(1),
+        first_frame.header.chain_hash,
+        vec![2; 10],
+    )));
     let (number, byte_offset) = (volume.next_round(), 3 * BLOCK_BYTES as u64);
     for (generation, last) in [(7, Seq(1)), (1, Seq(2))] {
         let bytes = stale_round.seal(&secret(), generation, number, byte_offset).to_vec();
         disk.open(&file_name(1)).unwrap().write_at(&bytes, byte_offset).unwrap();
         let (_, recovered) = open(&disk);
-        assert_eq!(recovered.shards[&shard(0)].last_header.map(|l| l.seq), Some(last), "generation {generation}");
+        assert_eq!(
+            recovered.shards[&shard(0)].last_header.map(|l| l.seq),
+            Some(last),
+            "generation {generation}"
+        );
         assert!(recovered.damage.is_empty());
         disk.zero(&file_name(1), byte_offset, BLOCK_BYTES as u64);
     }

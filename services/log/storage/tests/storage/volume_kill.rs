@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use crate::common::{frame, seeds, shard};
 use meridian_storage::{
-    ChainHash, DiskIdentity, Entry, Frame, RealDisk, Recovered, Submission, Volume, VolumeConfig, VolumeWriter,
-    WriterConfig,
+    ChainHash, DiskIdentity, Entry, Frame, RealDisk, Recovered, Submission, Volume, VolumeConfig,
+    VolumeWriter, WriterConfig,
 };
 use meridian_types::{Boot, ClusterUuid, LogEpoch, NodeId, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -45,8 +45,10 @@ fn run_child(dir: &Path) {
     // Each shard's last seq, and the chain hashes that this process knows.
     let mut logs: Vec<(ShardId, Seq, Vec<ChainHash>)> = (0..SHARD_COUNT)
         .map(|no| {
-            let last = recovered.shards.get(&shard(no)).and_then(|recovered_shard| recovered_shard.last_header);
-            let (seq, chain) = last.map_or((Seq::ZERO, ChainHash::GENESIS), |last| (last.seq, last.chain_hash));
+            let last =
+                recovered.shards.get(&shard(no)).and_then(|recovered_shard| recovered_shard.last_header);
+            let (seq, chain) =
+                last.map_or((Seq::ZERO, ChainHash::GENESIS), |last| (last.seq, last.chain_hash));
             (shard(no), seq, vec![chain])
         })
         .collect();
@@ -165,8 +167,13 @@ fn kill_minus_nine() {
         }
         lost_unacknowledged += verify_volume(dir.path(), &mut logs, seed, kill);
     }
-    println!("{kill_count} kills, {kills_after_ready} of them when ready, {acked_submissions} submissions acknowledged");
-    assert!(acked_submissions >= kill_count / 2 && lost_unacknowledged > 0, "{acked_submissions}, {lost_unacknowledged}");
+    println!(
+        "{kill_count} kills, {kills_after_ready} of them when ready, {acked_submissions} submissions acknowledged"
+    );
+    assert!(
+        acked_submissions >= kill_count / 2 && lost_unacknowledged > 0,
+        "{acked_submissions}, {lost_unacknowledged}"
+    );
 }
 
 /// Checks the volume left by the killed child. Returns the number of unacknowledged submissions that were lost.
@@ -218,8 +225,8 @@ fn verify_volume(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, ki
             }
         }
         let matching_candidate = candidates.iter().rev().find(|(expected, _)| *expected == recovered_epochs);
-        let (_, stored_submissions) =
-            matching_candidate.unwrap_or_else(|| panic!("{context}: {id} matches no prefix of the submissions"));
+        let (_, stored_submissions) = matching_candidate
+            .unwrap_or_else(|| panic!("{context}: {id} matches no prefix of the submissions"));
         assert!(
             *stored_submissions >= acked_submissions,
             "{context}: {id}: {acked_submissions} submissions were acknowledged, {stored_submissions} are there"

@@ -10,8 +10,8 @@ use crate::common::{formatted_disk, frame, header_fields, seeds, shard};
 use meridian_storage::index::{FrameEffects, Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    BLOCK_BYTES, ChainHash, Entry, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLoss, Recovered, SimDisk,
-    Volume, VolumeConfig, VolumeError,
+    BLOCK_BYTES, ChainHash, Entry, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLoss, Recovered,
+    SimDisk, Volume, VolumeConfig, VolumeError,
 };
 use meridian_types::{LogEpoch, Offset, Seq, ShardId, Timestamp};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -66,7 +66,8 @@ impl Fixture {
             max_timestamp: Timestamp(0),
             state_rows: None,
         };
-        let (flushed_frames, unflushed_frames) = fixture.log[..applied_count as usize].split_at(flushed_count as usize);
+        let (flushed_frames, unflushed_frames) =
+            fixture.log[..applied_count as usize].split_at(flushed_count as usize);
         index.apply(shard_id, &flushed_frames.iter().map(effects).collect::<Vec<_>>()).unwrap();
         index.flush().unwrap();
         index.apply(shard_id, &unflushed_frames.iter().map(effects).collect::<Vec<_>>()).unwrap();
@@ -77,7 +78,11 @@ impl Fixture {
         let location = self.log[seq as usize - 1].1;
         if destroy_header {
             // Destroy the round's header, which hides all its entries from recovery.
-            self.disk.zero(&file_name(location.file_number), location.byte_offset - location.byte_offset % BLOCK_BYTES as u64, 64);
+            self.disk.zero(
+                &file_name(location.file_number),
+                location.byte_offset - location.byte_offset % BLOCK_BYTES as u64,
+                64,
+            );
         } else {
             let offset =
                 location.byte_offset + rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(location.len));
@@ -97,26 +102,41 @@ impl Fixture {
         for (seq, location) in &recovered_shard.moved_frames {
             let repaired_frame =
                 volume.reader().read_expecting(*location, self.shard_id, *seq).expect("read repaired frame");
-            index.relocate(self.shard_id, &[(repaired_frame.header, *location)]).expect("relocate applied frame");
+            index
+                .relocate(self.shard_id, &[(repaired_frame.header, *location)])
+                .expect("relocate applied frame");
         }
-        let recovered_locations: BTreeMap<Seq, FrameLocation> = recovered_shard.frames.iter().copied().collect();
+        let recovered_locations: BTreeMap<Seq, FrameLocation> =
+            recovered_shard.frames.iter().copied().collect();
         (1..=self.log.len() as u64)
             .map(|seq| {
                 let seq = Seq(seq);
                 let is_unsure = recovered_shard.unsure_from.is_some_and(|from| from <= seq);
-                let is_missing = is_unsure || recovered_shard.missing_seqs.iter().any(|range| range.contains(&seq));
-                let location =
-                    index.location(self.shard_id, seq).unwrap().or_else(|| recovered_locations.get(&seq).copied());
+                let is_missing =
+                    is_unsure || recovered_shard.missing_seqs.iter().any(|range| range.contains(&seq));
+                let location = index
+                    .location(self.shard_id, seq)
+                    .unwrap()
+                    .or_else(|| recovered_locations.get(&seq).copied());
                 (seq, location.filter(|_| !is_missing))
             })
             .collect()
     }
 
-    fn check_frames_readable(&self, seed: u64, volume: &Volume, frame_locations: &BTreeMap<Seq, Option<FrameLocation>>) {
+    fn check_frames_readable(
+        &self,
+        seed: u64,
+        volume: &Volume,
+        frame_locations: &BTreeMap<Seq, Option<FrameLocation>>,
+    ) {
         for (seq, location) in frame_locations {
             if let Some(location) = location {
                 let read_back = volume.reader().read_expecting(*location, self.shard_id, *seq);
-                assert_eq!(read_back.ok().as_ref(), Some(&self.log[seq.0 as usize - 1].0), "seed {seed}: {seq}");
+                assert_eq!(
+                    read_back.ok().as_ref(),
+                    Some(&self.log[seq.0 as usize - 1].0),
+                    "seed {seed}: {seq}"
+                );
             }
         }
     }
@@ -156,7 +176,8 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
             }
             // The log continues after the repair.
             let (last, _) = fixture.log.last().expect("some");
-            let next_frame = frame(fixture.shard_id, Seq(applied + 1), LogEpoch(1), last.header.chain_hash, vec![1; 50]);
+            let next_frame =
+                frame(fixture.shard_id, Seq(applied + 1), LogEpoch(1), last.header.chain_hash, vec![1; 50]);
             let _ = volume.write_round(&[Entry::Frame(next_frame)]).and_then(|_| volume.write_idle_round());
         } else {
             crashed_runs += 1;
@@ -169,8 +190,9 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
 
         let (volume, recovered, index) = fixture.open().expect("open damaged volume");
         let mark = index.applied_mark(fixture.shard_id).unwrap().map_or(Seq::ZERO, |mark| mark.seq);
-        rolled_back +=
-            u64::from(mark < Seq(applied) && repair_result.is_ok() && damaged_seqs.iter().any(|seq| *seq > mark.0));
+        rolled_back += u64::from(
+            mark < Seq(applied) && repair_result.is_ok() && damaged_seqs.iter().any(|seq| *seq > mark.0),
+        );
         let frame_locations = fixture.frame_locations(&volume, &recovered, &index);
         fixture.check_frames_readable(seed, &volume, &frame_locations);
         for seq in 1..=applied {
@@ -204,7 +226,9 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
             }
         }
     }
-    println!("crashed {crashed_runs}, repaired {repaired}, twice {repaired_twice}, rolled back {rolled_back}");
+    println!(
+        "crashed {crashed_runs}, repaired {repaired}, twice {repaired_twice}, rolled back {rolled_back}"
+    );
     if std::env::var("MERIDIAN_SEED").is_err() {
         assert!([crashed_runs, repaired, repaired_twice, rolled_back].iter().all(|count| *count > 20));
     }
@@ -236,7 +260,8 @@ fn rewritten_frames_replace_lost_rounds() {
         let seqs: Vec<u64> = recovered_shard.frames.iter().map(|(seq, _)| seq.0).collect();
         assert_eq!(seqs, (1..=10).collect::<Vec<_>>(), "seed {seed}");
         for (seq, location) in &recovered_shard.frames {
-            let read_back = volume.reader().read_expecting(*location, fixture.shard_id, *seq).expect("a frame");
+            let read_back =
+                volume.reader().read_expecting(*location, fixture.shard_id, *seq).expect("a frame");
             assert_eq!(read_back, fixture.log[seq.0 as usize - 1].0, "seed {seed}");
         }
     }
@@ -254,7 +279,10 @@ fn truncation_drops_later_rewritten_frames() {
     let (_, recovered, _) = fixture.open().expect("open damaged volume");
     let recovered_shard = &recovered.shards[&fixture.shard_id];
     assert_eq!(recovered_shard.frames.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), [3]);
-    assert!(recovered_shard.missing_seqs.is_empty() && recovered_shard.moved_frames.is_empty(), "{recovered_shard:?}");
+    assert!(
+        recovered_shard.missing_seqs.is_empty() && recovered_shard.moved_frames.is_empty(),
+        "{recovered_shard:?}"
+    );
 }
 
 #[test]
@@ -268,7 +296,8 @@ fn doubt_covers_earlier_damage_until_cleared() {
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert!(
-            recovered_shard.missing_seqs.contains(&(Seq(8)..=Seq(8))) && recovered_shard.unsure_from.is_some(),
+            recovered_shard.missing_seqs.contains(&(Seq(8)..=Seq(8)))
+                && recovered_shard.unsure_from.is_some(),
             "{recovered_shard:?}"
         );
 
@@ -278,12 +307,17 @@ fn doubt_covers_earlier_damage_until_cleared() {
             .unwrap();
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
-        assert_eq!((recovered_shard.doubt_from, recovered_shard.unsure_from), (Some(Seq(8)), None), "seed {seed}");
+        assert_eq!(
+            (recovered_shard.doubt_from, recovered_shard.unsure_from),
+            (Some(Seq(8)), None),
+            "seed {seed}"
+        );
         assert_eq!(recovered_shard.last_header.map(|last| last.seq), Some(Seq(7)), "seed {seed}");
         assert!(recovered_shard.missing_seqs.is_empty(), "seed {seed}: {recovered_shard:?}");
 
         // The replica follows a new leader, whose history differs from here on.
-        let next_frame = frame(fixture.shard_id, Seq(8), LogEpoch(2), fixture.log[6].0.header.chain_hash, vec![9; 40]);
+        let next_frame =
+            frame(fixture.shard_id, Seq(8), LogEpoch(2), fixture.log[6].0.header.chain_hash, vec![9; 40]);
         volume.write_round(&[doubt(Some(Seq(8))), Entry::Frame(next_frame.clone())]).unwrap();
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
@@ -309,7 +343,8 @@ fn log_continues_after_lost_applied_frames() {
     }
     let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
     assert_eq!(recovered.shards[&fixture.shard_id].last_header.map(|last| last.seq), Some(Seq(5)));
-    let next_frame = frame(fixture.shard_id, Seq(9), LogEpoch(1), fixture.log[7].0.header.chain_hash, vec![9; 40]);
+    let next_frame =
+        frame(fixture.shard_id, Seq(9), LogEpoch(1), fixture.log[7].0.header.chain_hash, vec![9; 40]);
     let doubt = Entry::Doubt { shard: fixture.shard_id, from: Some(Seq(9)) };
     volume.write_round(&[doubt, Entry::Frame(next_frame)]).expect("append after the applied mark");
     let (_, recovered, _) = fixture.open().expect("open damaged volume");

@@ -56,7 +56,9 @@ fn concurrent_span_reads_match_single_reads() {
                             span_reader = reader.span_reader();
                         }
                         assert_eq!(span_reader.read(location, id, seq).unwrap(), expected);
-                        assert!(pass > 0 || location.byte_offset / span_bytes > 14 || reader.cached_spans() > 0);
+                        assert!(
+                            pass > 0 || location.byte_offset / span_bytes > 14 || reader.cached_spans() > 0
+                        );
                     }
                     reader.evict_idle_spans();
                 }
@@ -77,7 +79,11 @@ fn damage_affects_only_the_damaged_frame() {
     let (volume, frames) = build_volume(&disk);
     let reader = volume.reader();
     let (_, _, damaged_location) = frames[1];
-    assert!(disk.flip_bits(&file_name(damaged_location.file_number), damaged_location.byte_offset + u64::from(damaged_location.len) - 1, 4));
+    assert!(disk.flip_bits(
+        &file_name(damaged_location.file_number),
+        damaged_location.byte_offset + u64::from(damaged_location.len) - 1,
+        4
+    ));
     for (number, &(id, seq, location)) in frames.iter().enumerate() {
         let read_result = reader.span_reader().read(location, id, seq);
         assert_eq!(read_result.is_err(), number == 1, "{read_result:?}");

@@ -205,7 +205,10 @@ fn blocks_on_full_disk_and_resumes(mode: WriteMode) {
         queued_bytes > 0 && queued_bytes < 400 * 1500
     });
     let last_ack = receivers.last().unwrap();
-    assert!(last_ack.recv_timeout(Duration::from_millis(250)).is_err(), "not answered while the disk is full");
+    assert!(
+        last_ack.recv_timeout(Duration::from_millis(250)).is_err(),
+        "not answered while the disk is full"
+    );
     fixture.disk.set_capacity(u64::MAX);
     for receiver in &receivers[..399] {
         receiver.recv_timeout(TIMEOUT).unwrap();

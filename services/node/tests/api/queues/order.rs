@@ -98,7 +98,8 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
         }
         values
     };
-    let (subscription_values, queue_values) = tokio::join!(Box::pin(subscription_values), Box::pin(queue_values));
+    let (subscription_values, queue_values) =
+        tokio::join!(Box::pin(subscription_values), Box::pin(queue_values));
     let expected = ["older", "newer"].map(|value| value.as_bytes().to_vec());
     assert_eq!(subscription_values, expected);
     assert_eq!(queue_values, expected);

@@ -30,7 +30,11 @@ async fn other_region_rejects_regional_queue_worker() {
     })
     .await;
     let failover_request = v1::ReceiveRequest { failed_over: true, ..receive_request("a") };
-    assert_reason(receive(queues(&eu), failover_request).await, Reason::NotLeader, "it would repeat the history");
+    assert_reason(
+        receive(queues(&eu), failover_request).await,
+        Reason::NotLeader,
+        "it would repeat the history",
+    );
     assert_eq!(
         leased_value(&receive_one(&eu, receive_request("b")).await),
         b"done",
@@ -62,8 +66,9 @@ async fn promoted_queue_fails_over() {
     );
     let mut received_jobs = Vec::new();
     wait_until("eu takes over", async || {
-        received_jobs =
-            receive(queues(&eu), v1::ReceiveRequest { max_events: 9, ..us_queue_request() }).await.unwrap_or_default();
+        received_jobs = receive(queues(&eu), v1::ReceiveRequest { max_events: 9, ..us_queue_request() })
+            .await
+            .unwrap_or_default();
         !received_jobs.is_empty()
     })
     .await;
@@ -89,6 +94,8 @@ async fn former_active_region_stops_exporting_metrics() {
         !receive(queues(&eu), receive_request("b")).await.unwrap_or_default().is_empty()
     })
     .await;
-    wait_until("only eu exports the lag", async || (us.metric(lag_metric).await, eu.metric(lag_metric).await) == (0, 1))
-        .await;
+    wait_until("only eu exports the lag", async || {
+        (us.metric(lag_metric).await, eu.metric(lag_metric).await) == (0, 1)
+    })
+    .await;
 }

@@ -13,7 +13,8 @@ use crate::kafka_client::{KafkaClient, topic, with_kafka};
 async fn trim(node: &TestNode, stream: u64, first_kept_offset: u64) {
     let mut trim_cursor = Cursor::start(StreamId(stream));
     trim_cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(first_kept_offset));
-    let trim = v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: trim_cursor.to_bytes().into() };
+    let trim =
+        v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: trim_cursor.to_bytes().into() };
     node.streams().trim_stream(trim).await.unwrap();
 }
 
@@ -81,7 +82,10 @@ async fn a_dropped_event_is_redriven_from_its_dead_letter() {
     assert_eq!(state_at(&node, 0).await, State::Waiting);
     let redriven_job = receive_one(&node, receive_request("a")).await;
     let event = redriven_job.event.as_ref().unwrap();
-    assert_eq!((leased_value(&redriven_job), event.offset, event.headers.len()), (&b"fails at first"[..], 0, 0));
+    assert_eq!(
+        (leased_value(&redriven_job), event.offset, event.headers.len()),
+        (&b"fails at first"[..], 0, 0)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,7 +93,8 @@ async fn redrive_of_empty_dead_letter_counts_as_lost() {
     let node = TestNode::start().await;
     let stream = node.create_stream("jobs", 1).await.id;
     node.publish_values("jobs", 0, &["trimmed while leased"]).await;
-    let leased_job = receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
+    let leased_job =
+        receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
     trim(&node, stream, 1).await;
     settle(queues(&node), &leased_job, Outcome::Reject("never".into())).await.unwrap();
     assert_eq!(state_at(&node, 0).await, State::Dead);
@@ -135,7 +140,10 @@ async fn aborted_transaction_is_not_counted_as_lost() {
     let batch = set_transactional_flag(batch_of(&["x", "y"], Some((producer.0, epoch, 0))));
     assert_eq!(client.produce("jobs", batch, 60_000).await, Ok(0));
     let end_txn_request = EndTxnRequest::default().with_transactional_id(id).with_producer_id(producer);
-    assert_eq!(client.call(3, end_txn_request.with_producer_epoch(epoch).with_committed(false)).await.error_code, 0);
+    assert_eq!(
+        client.call(3, end_txn_request.with_producer_epoch(epoch).with_committed(false)).await.error_code,
+        0
+    );
     wait_until("the queue has passed the events and the marker", async || {
         let cursor = Cursor::from_bytes(&get_group(&node).await.cursor).unwrap();
         cursor.next(Origin::first(RegionId(1)), Partition(0)) == Offset(3)

@@ -24,7 +24,10 @@ async fn share_group_settings_are_validated_stored_and_deleted() {
     assert!(put_settings("mails", 2000).await.unwrap());
     assert!(!put_settings("mails", 2000).await.unwrap(), "the settings are unchanged");
     put_settings("bills", 1000).await.unwrap();
-    assert_eq!((lease_durations_ms("").await, lease_durations_ms("mails").await), (vec![1000, 2000], vec![2000]));
+    assert_eq!(
+        (lease_durations_ms("").await, lease_durations_ms("mails").await),
+        (vec![1000, 2000], vec![2000])
+    );
     put_settings("mails", 0).await.unwrap();
     assert_eq!(lease_durations_ms("").await, [1000]);
 }

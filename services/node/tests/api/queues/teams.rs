@@ -19,7 +19,8 @@ async fn default_dead_letters_do_not_reach_another_team() {
     assert_eq!(create_queue("us.mails").await.unwrap().0.dead_letters, "jobs.us_mails.dead");
     let error = create_queue("eu.mails").await.unwrap_err().to_string();
     assert!(error.contains("does not have permission") && error.contains("jobs.eu_mails.dead"), "{error}");
-    let implicit_create_request = access::with_api_key(v1::ReceiveRequest { group: "eu".into(), ..receive_request("a") }, &key);
+    let implicit_create_request =
+        access::with_api_key(v1::ReceiveRequest { group: "eu".into(), ..receive_request("a") }, &key);
     let error = queues(&node).receive(implicit_create_request).await.map_err(api_error);
     assert_reason(error, Reason::PermissionDenied, "jobs.eu.dead is the other team's");
 

@@ -114,7 +114,8 @@ impl Access {
         let [current_tenant] = <[TenantName; 1]>::try_from(self.grants.tenants_of(&grant.principal)?).ok()?;
         // A principal with a grant on the whole cluster uses the default tenant.
         let granted_tenant = grant.resource.tenant().cloned().unwrap_or_default();
-        (granted_tenant != current_tenant && self.home_tenant(&grant.principal).is_none()).then_some(current_tenant)
+        (granted_tenant != current_tenant && self.home_tenant(&grant.principal).is_none())
+            .then_some(current_tenant)
     }
 
     pub fn key(&self, id: KeyId) -> Option<&Arc<StoredKey>> {
@@ -228,7 +229,8 @@ impl Access {
     pub(super) fn remove_tenant(&mut self, tenant: &TenantName) {
         self.grants.remove_tenant(tenant);
         let remaining_homes = self.home_tenants.iter().filter(|(_, home)| home.tenant != *tenant);
-        self.home_tenants = remaining_homes.map(|(principal, home)| (principal.clone(), home.clone())).collect();
+        self.home_tenants =
+            remaining_homes.map(|(principal, home)| (principal.clone(), home.clone())).collect();
     }
 
     pub(super) fn create_key(&mut self, key: StoredKey, now: Timestamp) -> Result<bool, CatalogError> {
@@ -254,7 +256,9 @@ impl Access {
         let mut changed = false;
         for id in ids {
             // Skip keys that were revoked in the meantime.
-            if let Some(key) = self.key(*id).filter(|key| key.last_used.is_none_or(|last_used| last_used < now)) {
+            if let Some(key) =
+                self.key(*id).filter(|key| key.last_used.is_none_or(|last_used| last_used < now))
+            {
                 let key = StoredKey { last_used: Some(now), ..StoredKey::clone(key) };
                 self.keys.insert_mut(*id, Arc::new(key));
                 changed = true;

@@ -104,7 +104,8 @@ fn changes_are_idempotent_and_survive_snapshot() {
     }
     let access = catalog.access();
     assert!(
-        access.key(KeyId(2)).is_none() && !access.grants().has_any_in(&billing_account(), &"shop".parse().unwrap())
+        access.key(KeyId(2)).is_none()
+            && !access.grants().has_any_in(&billing_account(), &"shop".parse().unwrap())
     );
 }
 

@@ -59,7 +59,9 @@ impl TryFrom<v1::CatalogChangeAccess> for AccessChange {
             WireChange::RevokeApiKey(id) => Self::RevokeApiKey(KeyId(id)),
             WireChange::CreateGrant(grant) => Self::CreateGrant(grant_from_wire(&grant)?),
             WireChange::DeleteGrant(grant) => Self::DeleteGrant(grant_from_wire(&grant)?),
-            WireChange::NoteKeysUsed(used_keys) => Self::RecordKeyUse(used_keys.ids.into_iter().map(KeyId).collect()),
+            WireChange::NoteKeysUsed(used_keys) => {
+                Self::RecordKeyUse(used_keys.ids.into_iter().map(KeyId).collect())
+            }
             WireChange::SetHomeTenant(row) if row.tenant.is_empty() => {
                 Self::SetHomeTenant(parse_field(&row.principal)?, None)
             }
@@ -153,7 +155,10 @@ fn home_to_wire(principal: &PrincipalName, home: Option<&HomeTenant>) -> v1::Cat
 }
 
 fn home_from_wire(wire: &v1::CatalogHomeTenant) -> Result<(PrincipalName, HomeTenant), CatalogError> {
-    Ok((parse_field(&wire.principal)?, HomeTenant { tenant: parse_field(&wire.tenant)?, automatic: wire.automatic }))
+    Ok((
+        parse_field(&wire.principal)?,
+        HomeTenant { tenant: parse_field(&wire.tenant)?, automatic: wire.automatic },
+    ))
 }
 
 /// Writes all access control rows into a snapshot.

@@ -12,7 +12,7 @@ use meridian_types::{
 use super::MAX_FEATURE_LEVEL;
 use super::access_changes::system_tenant_error;
 use super::audit::change_audit;
-use super::billing_changes::{required_billing_level, change_billing};
+use super::billing_changes::{change_billing, required_billing_level};
 use super::command::{Change, Command, CreateStream, Genesis, UpdateStream};
 use super::deletions::{record_deletion, settle_deletion};
 use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};

@@ -43,7 +43,8 @@ fn ensure_audit_stream(catalog: &mut Catalog, now: Timestamp) -> Reply {
 
 fn check_audit_event_limits(event: &Bytes, pending_count: usize) -> Result<(), CatalogError> {
     if event.len() > MAX_AUDIT_EVENT_BYTES {
-        let message = format!("the audit event has {} bytes; the maximum is {MAX_AUDIT_EVENT_BYTES}", event.len());
+        let message =
+            format!("the audit event has {} bytes; the maximum is {MAX_AUDIT_EVENT_BYTES}", event.len());
         return Err(reject(Code::Malformed, message));
     }
     if pending_count >= MAX_PENDING_AUDIT_EVENTS {

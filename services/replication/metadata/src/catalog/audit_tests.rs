@@ -24,7 +24,9 @@ fn pending_events(catalog: &Catalog) -> Vec<Bytes> {
 fn audit_stream_is_created_once_and_immutable() {
     let mut catalog = bootstrapped_catalog();
     assert!(catalog.audit_stream().is_none());
-    let Ok(Outcome::StreamCreated { stream, created: true }) = apply_audit_change(&mut catalog, AuditChange::CreateStream) else {
+    let Ok(Outcome::StreamCreated { stream, created: true }) =
+        apply_audit_change(&mut catalog, AuditChange::CreateStream)
+    else {
         panic!("not opened");
     };
     assert_eq!(
@@ -64,14 +66,22 @@ fn buffers_events_in_order_until_published() {
     let mut catalog = bootstrapped_catalog();
     let event = |number: usize| Bytes::from(format!("{{\"id\":\"{number}\"}}"));
     for number in 0..3 {
-        assert_eq!(apply_audit_change(&mut catalog, AuditChange::Buffer(event(number))), Ok(Outcome::AuditUpdated));
+        assert_eq!(
+            apply_audit_change(&mut catalog, AuditChange::Buffer(event(number))),
+            Ok(Outcome::AuditUpdated)
+        );
     }
     assert_eq!(pending_events(&catalog), [0, 1, 2].map(event));
     assert_eq!(Catalog::restore(&catalog.snapshot()).as_ref(), Ok(&catalog));
-    let first_two_numbers: Vec<u64> = catalog.pending_audit_events().map(|(number, _)| number).take(2).collect();
+    let first_two_numbers: Vec<u64> =
+        catalog.pending_audit_events().map(|(number, _)| number).take(2).collect();
     for _ in 0..2 {
         let published = AuditChange::Published(first_two_numbers.clone());
-        assert_eq!(apply_audit_change(&mut catalog, published), Ok(Outcome::AuditUpdated), "the same again is no error");
+        assert_eq!(
+            apply_audit_change(&mut catalog, published),
+            Ok(Outcome::AuditUpdated),
+            "the same again is no error"
+        );
         assert_eq!(pending_events(&catalog), [event(2)]);
     }
 }
@@ -80,7 +90,10 @@ fn buffers_events_in_order_until_published() {
 fn limits_size_and_number_of_pending_events() {
     let mut catalog = bootstrapped_catalog();
     let buffer_event = |bytes: usize| AuditChange::Buffer(vec![b'x'; bytes].into());
-    assert_eq!(error_code(apply_audit_change(&mut catalog, buffer_event(20_000))), CatalogErrorCode::Malformed);
+    assert_eq!(
+        error_code(apply_audit_change(&mut catalog, buffer_event(20_000))),
+        CatalogErrorCode::Malformed
+    );
     while apply_audit_change(&mut catalog, buffer_event(1)).is_ok() {
         assert!(pending_events(&catalog).len() <= 1000);
     }

@@ -97,7 +97,9 @@ impl Billing {
     pub fn predates_metering(&self, stream: StreamId, origin: Origin) -> bool {
         self.metering_start.as_ref().is_some_and(|start| {
             let initial_incarnation = start.incarnations.get(&origin.region);
-            stream < start.first_metered_stream && initial_incarnation.is_some_and(|initial_incarnation| origin.incarnation <= *initial_incarnation)
+            stream < start.first_metered_stream
+                && initial_incarnation
+                    .is_some_and(|initial_incarnation| origin.incarnation <= *initial_incarnation)
         })
     }
 
@@ -222,7 +224,11 @@ pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> 
         waiting: billing.pending_facts().map(clone_row).collect(),
         organisations: billing.organisations().map(organisation).collect(),
         rate_cards: billing.rate_cards.values().map(card).collect(),
-        deleted_rate_cards: billing.deleted_card_versions.iter().map(|(name, last_version)| (name.clone(), *last_version)).collect(),
+        deleted_rate_cards: billing
+            .deleted_card_versions
+            .iter()
+            .map(|(name, last_version)| (name.clone(), *last_version))
+            .collect(),
         tenant_quotas: billing.tenant_quotas().map(|(tenant, quota)| (tenant.0, clone_row(quota))).collect(),
         principal_quotas: billing.principal_quotas.values().map(clone_row).collect(),
         quota_version: billing.quota_version,
@@ -257,7 +263,9 @@ pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Bi
         credit_note_count: state.credit_notes,
         ..Billing::default()
     };
-    for v1::CatalogOrganisation { organisation, sealed_through: last_invoiced_month, currency, budgets } in state.organisations {
+    for v1::CatalogOrganisation { organisation, sealed_through: last_invoiced_month, currency, budgets } in
+        state.organisations
+    {
         let organisation =
             Arc::new(organisation.ok_or_else(|| malformed("a billing row has no organisation"))?);
         let budgets = budgets.into_iter().map(|budget| (budget.name.clone(), Arc::new(budget))).collect();

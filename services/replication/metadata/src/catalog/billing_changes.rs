@@ -75,7 +75,9 @@ pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling,
             first_invoice_number = catalog.billing.credit_note_count + 1;
             catalog.billing.issue_credit_note(note, terms_version()?, now)?
         }
-        BillingChange::Published(last_published_fact) => catalog.billing.outbox.remove_through(last_published_fact),
+        BillingChange::Published(last_published_fact) => {
+            catalog.billing.outbox.remove_through(last_published_fact)
+        }
         BillingChange::ContinueNumbers(restored_numbers) => {
             let v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance } =
                 restored_numbers;
@@ -114,7 +116,8 @@ impl Billing {
             return Err(malformed(message));
         }
         let Some(existing) = self.card(name) else {
-            let message = format!("the limit of {MAX_RATE_CARDS} rate cards is reached; delete an unused one");
+            let message =
+                format!("the limit of {MAX_RATE_CARDS} rate cards is reached; delete an unused one");
             return if self.rate_cards.size() < MAX_RATE_CARDS { Ok(()) } else { Err(malformed(message)) };
         };
         // The currency is fixed once billed, because late usage goes on the next invoice and an invoice has a single
@@ -146,12 +149,14 @@ impl Billing {
         }
         self.check_card(&card)?;
         self.check_terms_version(terms_version)?;
-        let last_invoiced_month = existing.map(|existing| existing.last_invoiced_month.clone()).unwrap_or_default();
+        let last_invoiced_month =
+            existing.map(|existing| existing.last_invoiced_month.clone()).unwrap_or_default();
         let card = v1::RateCard { version: self.next_card_version(&card.name), changed_at_ms: now.0, ..card };
         // If metering has not started, this queues nothing: `start_metering` records all rate cards later.
         self.record_terms_fact(Fact::RateCard(card.clone()), now);
         self.deleted_card_versions.remove_mut(&card.name);
-        self.rate_cards.insert_mut(card.name.clone(), RateCardRow { card: Arc::new(card), last_invoiced_month });
+        self.rate_cards
+            .insert_mut(card.name.clone(), RateCardRow { card: Arc::new(card), last_invoiced_month });
         Ok(true)
     }
 

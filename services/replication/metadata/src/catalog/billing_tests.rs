@@ -66,7 +66,11 @@ fn put_organisation(organisation: v1::Organisation) -> BillingChange {
 fn put_card(catalog: &mut Catalog, name: &str, text: &str, currency: &str) -> Result<bool, CatalogErrorCode> {
     let (name, text, currency) = (name.into(), text.into(), currency.into());
     let card = v1::RateCard { name, text, currency, ..Default::default() };
-    apply_billing_at_version(catalog, BillingChange::PutRateCard(card), Some(catalog.billing().terms_version()))
+    apply_billing_at_version(
+        catalog,
+        BillingChange::PutRateCard(card),
+        Some(catalog.billing().terms_version()),
+    )
 }
 
 fn invoice(catalog: &Catalog, name: &str, month: &str) -> v1::Invoice {
@@ -146,7 +150,10 @@ fn metering_starts_once_and_records_existing_objects() {
         );
     }
     assert_eq!(
-        (apply_billing(&mut catalog, start_metering(1000)), apply_billing(&mut catalog, start_metering(2000))),
+        (
+            apply_billing(&mut catalog, start_metering(1000)),
+            apply_billing(&mut catalog, start_metering(2000))
+        ),
         (Ok(true), Ok(false))
     );
     let expected = [
@@ -176,7 +183,14 @@ fn metering_starts_once_and_records_existing_objects() {
     let first_origin = Origin::first(RegionId(1));
     let restored_origin = Origin { incarnation: Incarnation(2), ..first_origin };
     let predates = |stream, origin| catalog.billing().predates_metering(stream, origin);
-    assert_eq!([predates(old_stream, first_origin), predates(new_stream, first_origin), predates(old_stream, restored_origin)], [true, false, false]);
+    assert_eq!(
+        [
+            predates(old_stream, first_origin),
+            predates(new_stream, first_origin),
+            predates(old_stream, restored_origin)
+        ],
+        [true, false, false]
+    );
 }
 
 #[test]
@@ -219,7 +233,11 @@ fn tenant_belongs_to_one_organisation_until_deletion() {
         (1, Ok(false)),
     ] {
         assert_eq!(
-            apply_billing_at_version(&mut catalog, put_organisation(organisation("acme", "", &["a", "b"])), Some(expected)),
+            apply_billing_at_version(
+                &mut catalog,
+                put_organisation(organisation("acme", "", &["a", "b"])),
+                Some(expected)
+            ),
             reply
         );
     }
@@ -369,10 +387,15 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
     for name in ["a", "b"] {
         apply_billing(&mut catalog, put_organisation(organisation(name, "list", &[]))).unwrap();
     }
-    let (invoices, terms_version) = (vec![invoice(&catalog, "a", "2026-01")], catalog.billing().terms_version());
+    let (invoices, terms_version) =
+        (vec![invoice(&catalog, "a", "2026-01")], catalog.billing().terms_version());
     put_card(&mut catalog, "list", "b", "EUR").unwrap();
     assert_eq!(
-        apply_billing_at_version(&mut catalog, BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(terms_version)),
+        apply_billing_at_version(
+            &mut catalog,
+            BillingChange::Seal(v1::CatalogInvoices { invoices }),
+            Some(terms_version)
+        ),
         Err(CatalogErrorCode::VersionConflict)
     );
     drain_facts(&mut catalog);

@@ -21,7 +21,9 @@ use super::error::{CatalogError, CatalogErrorCode, malformed};
 use super::fields::{invalid_name, parse_cursor, parse_uuid, to_u16};
 use super::past_incarnation::{PastIncarnation, from_legacy_field};
 use super::reply::{Outcome, Reply};
-use super::rows::{StreamDeletion, NodeRow, RegionRetention, RegionRow, StreamRow, StreamSettings, TenantRow};
+use super::rows::{
+    NodeRow, RegionRetention, RegionRow, StreamDeletion, StreamRow, StreamSettings, TenantRow,
+};
 
 impl From<&Command> for v1::CatalogCommand {
     fn from(command: &Command) -> Self {
@@ -117,7 +119,12 @@ impl TryFrom<v1::CatalogCommand> for Command {
                     incarnation,
                     voters: restore.voters.into_iter().map(NodeId).collect(),
                     lost_nodes: restore.lost.into_iter().map(NodeId).collect(),
-                    past_incarnations: past_incarnations_from_wire(region, incarnation.0, restore.recovered, restore.past)?,
+                    past_incarnations: past_incarnations_from_wire(
+                        region,
+                        incarnation.0,
+                        restore.recovered,
+                        restore.past,
+                    )?,
                 })
             }
             WireChange::SettleDeletion(settle) => Change::SettleDeletion(SettleDeletion {
@@ -133,7 +140,11 @@ impl TryFrom<v1::CatalogCommand> for Command {
             WireChange::Billing(change) => Change::Billing(Box::new(change)),
             WireChange::RaiseFeatureLevel(raise) => Change::RaiseFeatureLevel(raise.level),
         };
-        Ok(Self { request_id: parse_request_id(&wire.request_id)?, proposed_at: Timestamp(wire.at_ms), change })
+        Ok(Self {
+            request_id: parse_request_id(&wire.request_id)?,
+            proposed_at: Timestamp(wire.at_ms),
+            change,
+        })
     }
 }
 
@@ -171,7 +182,11 @@ fn past_incarnations_from_wire(
     wire: Vec<v1::PastShards>,
 ) -> Result<Vec<PastIncarnation>, CatalogError> {
     let past_incarnations = wire.into_iter().map(PastIncarnation::try_from);
-    from_legacy_field(region, ended_incarnation, recovered).map(Ok).into_iter().chain(past_incarnations).collect()
+    from_legacy_field(region, ended_incarnation, recovered)
+        .map(Ok)
+        .into_iter()
+        .chain(past_incarnations)
+        .collect()
 }
 
 pub(super) fn parse_request_id(bytes: &[u8]) -> Result<RequestId, CatalogError> {
@@ -255,7 +270,12 @@ impl TryFrom<v1::CatalogRegion> for RegionRow {
             incarnation: Incarnation(incarnation),
             shard_count: to_u16("shards", wire.shards)?,
             founders: wire.founders.into_iter().map(NodeId).collect(),
-            past_incarnations: past_incarnations_from_wire(RegionId(id), incarnation.saturating_sub(1), wire.recovered, wire.past)?,
+            past_incarnations: past_incarnations_from_wire(
+                RegionId(id),
+                incarnation.saturating_sub(1),
+                wire.recovered,
+                wire.past,
+            )?,
         })
     }
 }
@@ -406,7 +426,11 @@ impl From<&Outcome> for v1::CatalogReply {
                 WireReply::ShareGroupStored(v1::CatalogShareGroupStored { changed: *changed })
             }
             &Outcome::BillingChanged { changed, revision, first_invoice_number } => {
-                WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number: first_invoice_number })
+                WireReply::BillingChanged(v1::CatalogBillingChanged {
+                    changed,
+                    revision,
+                    first_number: first_invoice_number,
+                })
             }
             Outcome::FeatureLevelRaised(level) => {
                 WireReply::FeatureLevelRaised(v1::CatalogFeatureLevelRaised { level: *level })
@@ -459,9 +483,11 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogEr
         WireReply::AccessChanged(access) => Outcome::AccessChanged(access.changed),
         WireReply::AuditNoted(_) => Outcome::AuditUpdated,
         WireReply::ShareGroupStored(reply) => Outcome::ShareGroupStored(reply.changed),
-        WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number: first_invoice_number }) => {
-            Outcome::BillingChanged { changed, revision, first_invoice_number }
-        }
+        WireReply::BillingChanged(v1::CatalogBillingChanged {
+            changed,
+            revision,
+            first_number: first_invoice_number,
+        }) => Outcome::BillingChanged { changed, revision, first_invoice_number },
         WireReply::FeatureLevelRaised(raised) => Outcome::FeatureLevelRaised(raised.level),
     }))
 }

@@ -49,7 +49,11 @@ pub(super) fn settle_deletion(catalog: &mut Catalog, progress: SettleDeletion) -
                     merged_cursor.advance(lane.origin, lane.partition, next_offset);
                 }
             }
-            let deletion = StreamDeletion { pending_nodes, resolved_before: merged_cursor, ..StreamDeletion::clone(deletion) };
+            let deletion = StreamDeletion {
+                pending_nodes,
+                resolved_before: merged_cursor,
+                ..StreamDeletion::clone(deletion)
+            };
             catalog.deletions.insert_mut(stream, Arc::new(deletion));
         }
     }

@@ -25,7 +25,11 @@ fn tracks_deletion_until_every_node_acknowledges() {
         origin: Origin::first(RegionId(region)),
     };
     let deletion = catalog.deletion(StreamId(1)).unwrap();
-    assert_eq!((deletion.deleted_at, deletion.pending_nodes.len()), (Timestamp(6), 2), "no node has reported yet");
+    assert_eq!(
+        (deletion.deleted_at, deletion.pending_nodes.len()),
+        (Timestamp(6), 2),
+        "no node has reported yet"
+    );
 
     // Region 1 has seen the deletion, and had region 2's events only up to offset 30.
     settle(&mut catalog, &[1], &[(1, 50), (2, 30)]);
@@ -37,7 +41,8 @@ fn tracks_deletion_until_every_node_acknowledges() {
     assert_eq!(deletion.resolved_before.lanes().count(), 1, "what is settled is not kept");
 
     settle(&mut catalog, &[], &[(2, 20)]);
-    let next_offset = |catalog: &Catalog| catalog.deletion(StreamId(1)).unwrap().first_stray_offset(lane(2, 0));
+    let next_offset =
+        |catalog: &Catalog| catalog.deletion(StreamId(1)).unwrap().first_stray_offset(lane(2, 0));
     assert_eq!(next_offset(&catalog), Some(Offset(30)), "a decision is not taken back");
     settle(&mut catalog, &[], &[(2, 130)]);
     assert_eq!(next_offset(&catalog), Some(Offset(130)));

@@ -41,7 +41,8 @@ pub(super) fn start_metering(
     let metering = v1::Metering { since_ms: now.0, window_ms };
     let incarnations = catalog.regions().map(|region| (region.id, region.incarnation)).collect();
     let first_metered_stream = StreamId(catalog.next_stream_id);
-    catalog.billing.metering_start = Some(Arc::new(MeteringStart { metering, first_metered_stream, incarnations }));
+    catalog.billing.metering_start =
+        Some(Arc::new(MeteringStart { metering, first_metered_stream, incarnations }));
 
     catalog.billing.record_fact(Fact::Metering(metering), now);
     for region in catalog.regions.values() {

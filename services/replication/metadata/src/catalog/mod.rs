@@ -39,7 +39,7 @@ mod trim_times;
 pub(crate) use machine::reply_from_bytes;
 
 pub use access::Access;
-pub use billing::{Billing, RateCardRow, OrganisationRow};
+pub use billing::{Billing, OrganisationRow, RateCardRow};
 pub use billing_changes::{MAX_CARD_BYTES, invoice_number};
 pub use command::{
     AccessChange, AuditChange, BillingChange, Change, Command, CreateStream, Genesis, RequestId,
@@ -56,7 +56,8 @@ pub use reply::{Outcome, Reply};
 pub use restore::has_recovered;
 pub use retention::RetentionPolicy;
 pub use rows::{
-    StreamDeletion, NodeRow, RegionRetention, RegionRow, ServiceAccountRow, StreamRow, StreamSettings, TenantRow,
+    NodeRow, RegionRetention, RegionRow, ServiceAccountRow, StreamDeletion, StreamRow, StreamSettings,
+    TenantRow,
 };
 pub use share_groups::ShareGroups;
 pub use state::Catalog;

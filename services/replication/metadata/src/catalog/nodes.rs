@@ -61,7 +61,9 @@ impl Catalog {
                 ),
             ));
         }
-        if let Some(other_node) = self.nodes().find(|other_node| other_node.disk == node.disk && other_node.id != node.id) {
+        if let Some(other_node) =
+            self.nodes().find(|other_node| other_node.disk == node.disk && other_node.id != node.id)
+        {
             return Err(reject(
                 Code::NodeChanged,
                 format!("disk {} belongs to node {}; start the node with that id", node.disk, other_node.id),
@@ -102,17 +104,25 @@ impl Catalog {
         node: &NodeRow,
         recorded_replaced: Option<NodeId>,
     ) -> Result<Option<NodeId>, CatalogError> {
-        let Some(replaced_node) = node.replaces.filter(|replaced_node| recorded_replaced != Some(*replaced_node)) else { return Ok(recorded_replaced) };
+        let Some(replaced_node) =
+            node.replaces.filter(|replaced_node| recorded_replaced != Some(*replaced_node))
+        else {
+            return Ok(recorded_replaced);
+        };
         if let Some(recorded_replaced) = recorded_replaced {
-            let message =
-                format!("node {} already replaces node {recorded_replaced}, so it cannot replace node {replaced_node}", node.id);
+            let message = format!(
+                "node {} already replaces node {recorded_replaced}, so it cannot replace node {replaced_node}",
+                node.id
+            );
             return Err(reject(Code::NodeChanged, message));
         }
         match self.node(replaced_node) {
             Some(row) if replaced_node != node.id && row.region == node.region => {}
             _ if self.is_removed(replaced_node) => {
-                let message =
-                    format!("node {replaced_node} was already removed; add node {} without --replaces", node.id);
+                let message = format!(
+                    "node {replaced_node} was already removed; add node {} without --replaces",
+                    node.id
+                );
                 return Err(reject(Code::NodeRemoved, message));
             }
             _ => {

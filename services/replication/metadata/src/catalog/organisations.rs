@@ -9,7 +9,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 
 use super::access_changes::system_tenant_error;
-use super::billing::{Billing, RateCardRow, OrganisationRow};
+use super::billing::{Billing, OrganisationRow, RateCardRow};
 use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::fields::{check_labels, check_name, invalid_name, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
@@ -36,8 +36,10 @@ pub fn check_organisation(organisation: &v1::Organisation) -> Result<(), Catalog
         labels.iter().map(|(key, value)| key.len() + value.len()).sum()
     };
     let organisation_label_bytes = label_bytes(labels);
-    let tenant_list_bytes =
-        tenants.iter().map(|tenant| tenant.name.len() + label_bytes(&tenant.labels) + organisation_label_bytes).sum();
+    let tenant_list_bytes = tenants
+        .iter()
+        .map(|tenant| tenant.name.len() + label_bytes(&tenant.labels) + organisation_label_bytes)
+        .sum();
     for (count, max, unit) in [
         (display_name.len(), MAX_DISPLAY_NAME_BYTES, "bytes in its display name"),
         (owners.len(), MAX_OWNERS_PER_ORGANISATION, "owners"),

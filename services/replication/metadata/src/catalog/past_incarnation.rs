@@ -33,8 +33,12 @@ impl PastIncarnation {
                 .map(|shard_no| seqs.get(&(origin, shard_no)).copied().unwrap_or_default())
                 .collect();
             if !is_local {
-                past.remote_seqs =
-                    past.remote_seqs.iter().zip(&seqs).map(|(highest_seq, seq)| *highest_seq.max(seq)).collect();
+                past.remote_seqs = past
+                    .remote_seqs
+                    .iter()
+                    .zip(&seqs)
+                    .map(|(highest_seq, seq)| *highest_seq.max(seq))
+                    .collect();
             } else if seqs.iter().any(|seq| *seq > Seq::ZERO) {
                 past.node_seqs.insert(*node, seqs);
             }
@@ -76,7 +80,11 @@ impl From<&PastIncarnation> for v1::PastShards {
         let highest_seqs: Vec<u64> =
             (0..).map_while(|shard_no| past.highest_seq(shard_no)).map(|seq| seq.0).collect();
         let deficits = |seqs: &[Seq]| -> Vec<u64> {
-            highest_seqs.iter().zip(seqs).map(|(highest_seqs, seq)| highest_seqs.saturating_sub(seq.0)).collect()
+            highest_seqs
+                .iter()
+                .zip(seqs)
+                .map(|(highest_seqs, seq)| highest_seqs.saturating_sub(seq.0))
+                .collect()
         };
         let holders =
             past.node_seqs.iter().map(|(node, seqs)| v1::PastHolder { node: node.0, lacks: deficits(seqs) });

@@ -35,8 +35,14 @@ impl QuotaHolder {
 }
 
 /// Updates a tenant's partition total when one of its streams goes from `old_partitions` to `new_partitions`.
-pub(super) fn update_partition_count(catalog: &mut Catalog, tenant: TenantId, old_partitions: u32, new_partitions: u32) {
-    match (catalog.partition_count(tenant) + u64::from(new_partitions)).saturating_sub(old_partitions.into()) {
+pub(super) fn update_partition_count(
+    catalog: &mut Catalog,
+    tenant: TenantId,
+    old_partitions: u32,
+    new_partitions: u32,
+) {
+    match (catalog.partition_count(tenant) + u64::from(new_partitions)).saturating_sub(old_partitions.into())
+    {
         0 => drop(catalog.partition_counts.remove_mut(&tenant)),
         count => catalog.partition_counts.insert_mut(tenant, count),
     }

@@ -18,7 +18,9 @@ use super::state::Catalog;
 /// The data must be on this node, because deduplication looks up producers only locally. So the placement driver puts a
 /// past shard's replicas on the same nodes as the current shard's.
 pub fn has_recovered(required: &[(ShardId, Seq)], applied: impl Fn(ShardId) -> Option<Seq>) -> bool {
-    required.iter().all(|(required, required_seq)| applied(*required).is_some_and(|applied| applied >= *required_seq))
+    required
+        .iter()
+        .all(|(required, required_seq)| applied(*required).is_some_and(|applied| applied >= *required_seq))
 }
 
 impl Catalog {
@@ -37,8 +39,12 @@ impl Catalog {
     pub fn mirrored_shards(&self, source: RegionId) -> Vec<(ShardId, bool)> {
         let shards = |row: &Arc<RegionRow>| {
             let (row, current_origin) = (row.clone(), row.origin());
-            let origins = row.origins().filter(move |origin| *origin != current_origin || current_origin.region == source);
-            origins.flat_map(move |origin| row.shards_of(origin).map(move |shard| (shard, origin != current_origin)))
+            let origins = row
+                .origins()
+                .filter(move |origin| *origin != current_origin || current_origin.region == source);
+            origins.flat_map(move |origin| {
+                row.shards_of(origin).map(move |shard| (shard, origin != current_origin))
+            })
         };
         self.regions().flat_map(shards).collect()
     }
@@ -144,11 +150,7 @@ impl Catalog {
 
     /// Returns the nodes that may hold the region's data and must be queried before a restore. Excludes the lost nodes
     /// and `new_nodes`, the replacements that know of no voters.
-    pub fn nodes_to_query(
-        &self,
-        restore: &RestoreRegion,
-        new_nodes: &BTreeSet<NodeId>,
-    ) -> Vec<Arc<NodeRow>> {
+    pub fn nodes_to_query(&self, restore: &RestoreRegion, new_nodes: &BTreeSet<NodeId>) -> Vec<Arc<NodeRow>> {
         let is_candidate =
             |row: &&Arc<NodeRow>| !restore.lost_nodes.contains(&row.id) && !new_nodes.contains(&row.id);
         self.nodes().filter(is_candidate).cloned().collect()

@@ -35,7 +35,9 @@ impl Catalog {
 
     /// Returns the offset that a lane was trimmed to. Retention may have deleted more.
     pub fn trimmed_before(&self, lane: Lane) -> Offset {
-        self.trim_cursors.get(&lane.stream).map_or(Offset::ZERO, |cutoff| cutoff.next(lane.origin, lane.partition))
+        self.trim_cursors
+            .get(&lane.stream)
+            .map_or(Offset::ZERO, |cutoff| cutoff.next(lane.origin, lane.partition))
     }
 
     /// Returns a stream's retention in `region`. A stream that this catalog replica does not know yet is retained in
@@ -86,7 +88,8 @@ impl Catalog {
 
     pub(super) fn record_trim_times(&mut self, mut times: TrimTimes) -> Reply {
         let stream = self.require_user_stream(times.stream)?.id;
-        for (lane, existing) in self.trim_times.get(&stream).into_iter().flat_map(|existing| &existing.hlc_by_lane)
+        for (lane, existing) in
+            self.trim_times.get(&stream).into_iter().flat_map(|existing| &existing.hlc_by_lane)
         {
             let hlc = times.hlc_by_lane.entry(*lane).or_insert(*existing);
             *hlc = (*hlc).max(*existing);

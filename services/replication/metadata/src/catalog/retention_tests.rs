@@ -41,17 +41,24 @@ fn region_retention_overrides_stream_retention() {
     };
     assert_eq!(limits(&catalog, EU), (None, None), "for ever");
     let region_override = RegionRetention { retention_ms: Some(1_000), retention_bytes: None };
-    catalog.apply(command_at(2, update_stream_change(settings_with_retention(&[("eu", region_override)])))).unwrap();
+    catalog
+        .apply(command_at(2, update_stream_change(settings_with_retention(&[("eu", region_override)]))))
+        .unwrap();
     assert_eq!(
         (limits(&catalog, US), limits(&catalog, EU)),
         ((Some(7_000), Some(10)), (Some(1_000), Some(10)))
     );
     let unlimited = RegionRetention { retention_ms: Some(u64::MAX), retention_bytes: Some(u64::MAX) };
-    catalog.apply(command_at(3, update_stream_change(settings_with_retention(&[("eu", unlimited)])))).unwrap();
+    catalog
+        .apply(command_at(3, update_stream_change(settings_with_retention(&[("eu", unlimited)]))))
+        .unwrap();
     assert_eq!((limits(&catalog, US), limits(&catalog, EU)), ((Some(7_000), Some(10)), (None, None)));
     assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
     assert_eq!(
-        error_code(catalog.apply(command_at(4, update_stream_change(settings_with_retention(&[("mars", region_override)]))))),
+        error_code(catalog.apply(command_at(
+            4,
+            update_stream_change(settings_with_retention(&[("mars", region_override)]))
+        ))),
         CatalogErrorCode::RegionNotFound
     );
     assert_eq!(

@@ -30,7 +30,14 @@ pub struct RegionRow {
 impl RegionRow {
     /// Creates a region at incarnation 1.
     pub const fn first_incarnation(id: RegionId, name: RegionName, shard_count: u16) -> RegionRow {
-        RegionRow { id, name, incarnation: Incarnation(1), shard_count, founders: vec![], past_incarnations: vec![] }
+        RegionRow {
+            id,
+            name,
+            incarnation: Incarnation(1),
+            shard_count,
+            founders: vec![],
+            past_incarnations: vec![],
+        }
     }
 
     /// The origin of the region's current incarnation.
@@ -50,7 +57,8 @@ impl RegionRow {
     pub fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
         // Filtering by the shard's origin stays correct if the region was restored again and the caller does not know
         // yet.
-        let earlier_incarnations = self.past_incarnations.iter().filter(|past| past.origin.is_past(shard.origin));
+        let earlier_incarnations =
+            self.past_incarnations.iter().filter(|past| past.origin.is_past(shard.origin));
         let target = |past: &PastIncarnation| {
             Some((ShardId { origin: past.origin, ..shard }, past.highest_seq(shard.no.0)?))
         };
@@ -185,10 +193,16 @@ impl StreamSettings {
                 differences.push(format!("{field} {actual}, not {requested}"));
             }
         };
-        let format_limit = |format_limit: Option<u64>| format_limit.map_or_else(|| "none".to_owned(), |format_limit| format_limit.to_string());
+        let format_limit = |format_limit: Option<u64>| {
+            format_limit.map_or_else(|| "none".to_owned(), |format_limit| format_limit.to_string())
+        };
         compare("partitions", self.partitions.to_string(), requested.partitions.to_string());
         compare("retention_ms", format_limit(self.retention_ms), format_limit(requested.retention_ms));
-        compare("retention_bytes", format_limit(self.retention_bytes), format_limit(requested.retention_bytes));
+        compare(
+            "retention_bytes",
+            format_limit(self.retention_bytes),
+            format_limit(requested.retention_bytes),
+        );
         compare("labels", format!("{:?}", self.labels), format!("{:?}", requested.labels));
         let regions = |settings: &Self| {
             let actual = settings.region_retention.iter().map(|(region, actual)| {

@@ -13,7 +13,7 @@ use super::convert::{parse_request_id, reply_from_wire};
 use super::error::CatalogError;
 use super::fields::parse_cursor;
 use super::quotas::update_partition_count;
-use super::rows::{StreamDeletion, NodeRow, RegionRow, StreamRow, TenantRow};
+use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
 use super::state::{BootstrapInfo, Catalog, RecordedReply};
 use super::{access_wire, billing};
 use crate::machine::UnsupportedError;
@@ -37,7 +37,11 @@ impl Catalog {
             streams: self.streams.values().map(|row| row.as_ref().into()).collect(),
             next_stream_id: self.next_stream_id,
             next_tenant_id: self.next_tenant_id,
-            answered: self.recent_replies.iter().map(|recorded_reply| recorded_reply_to_wire(recorded_reply)).collect(),
+            answered: self
+                .recent_replies
+                .iter()
+                .map(|recorded_reply| recorded_reply_to_wire(recorded_reply))
+                .collect(),
             removed_nodes: self
                 .removed_nodes
                 .iter()
@@ -64,7 +68,8 @@ impl Catalog {
     /// # Errors
     /// [`UnsupportedError`] if the bytes are damaged or have a newer layout.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnsupportedError> {
-        let damaged_error = |reason: &str| UnsupportedError(format!("the catalog snapshot is damaged: {reason}"));
+        let damaged_error =
+            |reason: &str| UnsupportedError(format!("the catalog snapshot is damaged: {reason}"));
         let mut state = v1::CatalogState::decode(bytes).map_err(|e| damaged_error(&e.to_string()))?;
         if state.version != SNAPSHOT_LAYOUT_VERSION {
             return Err(UnsupportedError(format!(
@@ -86,8 +91,10 @@ impl Catalog {
         if !state.cluster_uuid.is_empty() {
             let cluster =
                 Uuid::parse_str(&state.cluster_uuid).map_err(|_| damaged_error("invalid cluster UUID"))?;
-            catalog.bootstrap_info =
-                Some(BootstrapInfo { cluster: ClusterUuid(cluster), bootstrapped_at: Timestamp(state.founded_at_ms) });
+            catalog.bootstrap_info = Some(BootstrapInfo {
+                cluster: ClusterUuid(cluster),
+                bootstrapped_at: Timestamp(state.founded_at_ms),
+            });
         }
         for region in state.regions {
             let region = RegionRow::try_from(region).map_err(to_unsupported)?;
@@ -98,8 +105,8 @@ impl Catalog {
             catalog.nodes.insert_mut(node.id, Arc::new(node));
         }
         for removed_node in state.removed_nodes {
-            let disk =
-                Uuid::parse_str(&removed_node.disk_uuid).map_err(|_| damaged_error("invalid UUID of a removed disk"))?;
+            let disk = Uuid::parse_str(&removed_node.disk_uuid)
+                .map_err(|_| damaged_error("invalid UUID of a removed disk"))?;
             catalog.removed_nodes.insert_mut(NodeId(removed_node.id), DiskUuid(disk));
         }
         for tenant in state.tenants {
@@ -133,8 +140,10 @@ impl Catalog {
             catalog.pending_audit_events.insert_mut(audit_event.number, audit_event.event);
         }
         for recorded_reply in state.answered {
-            let request_id: RequestId = parse_request_id(&recorded_reply.request_id).map_err(to_unsupported)?;
-            let reply = recorded_reply.reply.ok_or_else(|| damaged_error("a recorded request has no reply"))?;
+            let request_id: RequestId =
+                parse_request_id(&recorded_reply.request_id).map_err(to_unsupported)?;
+            let reply =
+                recorded_reply.reply.ok_or_else(|| damaged_error("a recorded request has no reply"))?;
             let outcome = reply_from_wire(reply).map_err(to_unsupported)?.map_err(to_unsupported)?;
             catalog.recent_replies.push_back(Arc::new(RecordedReply { request_id, outcome }));
         }

@@ -17,7 +17,7 @@ use super::billing::Billing;
 use super::command::RequestId;
 use super::feature_level::FeatureLevel;
 use super::reply::Outcome;
-use super::rows::{StreamDeletion, NodeRow, RegionRow, StreamRow, TenantRow};
+use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
 use super::share_groups::ShareGroups;
 use super::trim_times::TrimTimes;
 
@@ -181,8 +181,8 @@ impl Catalog {
     ) -> impl Iterator<Item = (&'a StreamName, StreamId)> + use<'a> {
         let lower_bound = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.clone()));
         let names = self.stream_ids_by_name.get(&tenant).into_iter();
-        let names =
-            names.flat_map(move |names| names.range::<StreamName, _>((lower_bound.clone(), Bound::Unbounded)));
+        let names = names
+            .flat_map(move |names| names.range::<StreamName, _>((lower_bound.clone(), Bound::Unbounded)));
         names.map(|(name, id)| (name, *id))
     }
 

@@ -326,7 +326,10 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
     assert_eq!(unchanged, Ok(Outcome::FeatureLevelRaised(MAX_FEATURE_LEVEL)));
 
     for id in [1, 2] {
-        let upgraded = NodeRow { max_feature_level: NEXT_FEATURE_LEVEL, ..node_row(id, id as u16, 0xD0 + u128::from(id)) };
+        let upgraded = NodeRow {
+            max_feature_level: NEXT_FEATURE_LEVEL,
+            ..node_row(id, id as u16, 0xD0 + u128::from(id))
+        };
         catalog.apply(command_at(1, Change::RegisterNode(upgraded))).unwrap();
     }
     let catalog_before = catalog.clone();
@@ -600,7 +603,10 @@ fn restore_starts_next_incarnation() {
     let restored = catalog.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
     let row = Arc::clone(catalog.region(RegionId(1)).unwrap());
     assert_eq!(restored, Outcome::RegionRestored(Arc::clone(&row)));
-    assert_eq!((row.incarnation, row.shard_count, row.past_incarnations[0].remote_seqs.len()), (Incarnation(2), 16, 16));
+    assert_eq!(
+        (row.incarnation, row.shard_count, row.past_incarnations[0].remote_seqs.len()),
+        (Incarnation(2), 16, 16)
+    );
     assert_eq!(row.founders, [NodeId(1), NodeId(5), NodeId(6)]);
     assert_eq!(row.origins().map(|origin| origin.incarnation.0).collect::<Vec<_>>(), [1, 2]);
     for lost in [3, 4] {
@@ -645,26 +651,35 @@ fn records_surviving_data_per_incarnation() {
         remote_seqs: vec![Seq(remote_seq); 16],
         node_seqs: node_seqs.iter().map(|(node, seq)| (NodeId(*node), vec![Seq(*seq); 16])).collect(),
     };
-    let restore_region = |catalog: &mut Catalog, incarnation: u16, lost: &[u32], past_incarnations: Vec<PastIncarnation>| {
-        let Change::RestoreRegion(restore) = restore_change(incarnation, lost, lost, 16) else {
-            unreachable!()
+    let restore_region =
+        |catalog: &mut Catalog, incarnation: u16, lost: &[u32], past_incarnations: Vec<PastIncarnation>| {
+            let Change::RestoreRegion(restore) = restore_change(incarnation, lost, lost, 16) else {
+                unreachable!()
+            };
+            let command =
+                command_at(9, Change::RestoreRegion(RestoreRegion { past_incarnations, ..restore }));
+            let wire = meridian_wire::v1::CatalogCommand::from(&command);
+            assert_eq!(Command::try_from(wire).unwrap(), command);
+            catalog.apply(command).map(|_| catalog.region(RegionId(1)).unwrap().clone())
         };
-        let command = command_at(9, Change::RestoreRegion(RestoreRegion { past_incarnations, ..restore }));
-        let wire = meridian_wire::v1::CatalogCommand::from(&command);
-        assert_eq!(Command::try_from(wire).unwrap(), command);
-        catalog.apply(command).map(|_| catalog.region(RegionId(1)).unwrap().clone())
-    };
     let shard = |origin: Origin| ShardId { origin, no: ShardNo(3) };
     let first_node_seqs = [(1, 6), (4, 9), (5, 0)];
-    let row = restore_region(&mut catalog, 1, &[3, 4], vec![past_incarnation(us(1), 5, &first_node_seqs)]).unwrap();
+    let row =
+        restore_region(&mut catalog, 1, &[3, 4], vec![past_incarnation(us(1), 5, &first_node_seqs)]).unwrap();
     assert_eq!(row.recovery_targets(shard(us(2))), [(shard(us(1)), Seq(6))]);
     assert_eq!(row.recovery_targets(shard(us(1))), [], "what is over waits for nothing");
     let holders = BTreeMap::from([(NodeId(1), Seq(6))]);
-    assert_eq!(row.past_shard_holders().get(&shard(us(1))), Some(&holders), "not who is lost, nor who has nothing");
+    assert_eq!(
+        row.past_shard_holders().get(&shard(us(1))),
+        Some(&holders),
+        "not who is lost, nor who has nothing"
+    );
     assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
 
     let mut restored_twice = catalog.clone();
-    let row = restore_region(&mut restored_twice, 2, &[5], vec![past_incarnation(us(2), 4, &[(1, 3), (6, 4)])]).unwrap();
+    let row =
+        restore_region(&mut restored_twice, 2, &[5], vec![past_incarnation(us(2), 4, &[(1, 3), (6, 4)])])
+            .unwrap();
     assert_eq!(row.recovery_targets(shard(us(3))), [(shard(us(1)), Seq(6)), (shard(us(2)), Seq(4))]);
     let unreported = vec![past_incarnation(us(1), 5, &[]), past_incarnation(us(2), 4, &[])];
     let row = restore_region(&mut catalog.clone(), 2, &[5], unreported).unwrap();
@@ -727,7 +742,10 @@ fn decodes_legacy_restore() {
     };
     let mut catalog = catalog_with_replacements();
     catalog.apply(command).unwrap();
-    assert_eq!(RegionRow::try_from(region).unwrap().past_incarnations, catalog.region(RegionId(1)).unwrap().past_incarnations);
+    assert_eq!(
+        RegionRow::try_from(region).unwrap().past_incarnations,
+        catalog.region(RegionId(1)).unwrap().past_incarnations
+    );
 }
 
 #[test]
@@ -737,13 +755,22 @@ fn node_replaces_one_other_node_of_its_region() {
         let row = node_row(id, 1, 0xD0 + u128::from(id));
         Change::RegisterNode(NodeRow { replaces: Some(NodeId(replaces)), ..row })
     };
-    let rejection_code = |catalog: &mut Catalog, change| catalog.apply(command_at(9, change)).unwrap_err().code;
+    let rejection_code =
+        |catalog: &mut Catalog, change| catalog.apply(command_at(9, change)).unwrap_err().code;
     assert_eq!(rejection_code(&mut catalog, replacement(9, 9)), CatalogErrorCode::NodeNotFound, "itself");
-    assert_eq!(rejection_code(&mut catalog, replacement(9, 2)), CatalogErrorCode::NodeNotFound, "another region's");
+    assert_eq!(
+        rejection_code(&mut catalog, replacement(9, 2)),
+        CatalogErrorCode::NodeNotFound,
+        "another region's"
+    );
     assert_eq!(rejection_code(&mut catalog, replacement(9, 77)), CatalogErrorCode::NodeNotFound);
     catalog.apply(command_at(9, replacement(9, 1))).unwrap();
     catalog.apply(command_at(9, replacement(9, 1))).unwrap();
-    assert_eq!(rejection_code(&mut catalog, replacement(8, 1)), CatalogErrorCode::NodeChanged, "node 9 does already");
+    assert_eq!(
+        rejection_code(&mut catalog, replacement(8, 1)),
+        CatalogErrorCode::NodeChanged,
+        "node 9 does already"
+    );
     let Change::RegisterNode(registered) = replacement(9, 1) else { unreachable!() };
     catalog.apply(command_at(9, Change::RegisterNode(NodeRow { replaces: None, ..registered }))).unwrap();
     assert_eq!(catalog.node(NodeId(9)).unwrap().replaces, Some(NodeId(1)), "`replaces` is never cleared");

@@ -12,7 +12,7 @@ use super::input::{FenceOutcome, FenceResponse, Heartbeat, Input};
 use super::liveness::Liveness;
 use super::rank::{Ranking, rank};
 use super::tracker::{ShardContext, ShardTracker, StepPlan};
-use crate::placement::{ChangeReplicaSet, Placement, ShardRow};
+use crate::placement::{Placement, PlacementChange, ShardRow};
 
 /// Drives a region's placement while this node leads the placement group. Created on gaining leadership and dropped on
 /// losing it.
@@ -129,7 +129,8 @@ impl Driver {
 
     /// Records a fence response. Responses for any epoch but the latest are stale and ignored.
     fn on_fence_response(&mut self, node: NodeId, boot: Boot, response: FenceResponse) {
-        let round = self.trackers.get_mut(&response.shard).and_then(|tracker| tracker.election_round.as_mut());
+        let round =
+            self.trackers.get_mut(&response.shard).and_then(|tracker| tracker.election_round.as_mut());
         let Some(round) = round.filter(|round| round.epoch == response.epoch) else { return };
         match response.outcome {
             FenceOutcome::Promised { end: log_end, unsure_from } => {
@@ -143,8 +144,9 @@ impl Driver {
     }
 
     fn new_plan(&mut self, now: Timestamp) -> StepPlan {
-        self.proposal_failed_at =
-            self.proposal_failed_at.filter(|timestamp| !has_elapsed(*timestamp, now, self.config.propose_backoff));
+        self.proposal_failed_at = self
+            .proposal_failed_at
+            .filter(|timestamp| !has_elapsed(*timestamp, now, self.config.propose_backoff));
         StepPlan::new(self.proposal_failed_at.is_some())
     }
 
@@ -190,7 +192,7 @@ impl Driver {
                 tracker,
                 Some(row),
                 now,
-                ChangeReplicaSet::Elect { shard, epoch: row.latest_epoch, node, boot },
+                PlacementChange::Elect { shard, epoch: row.latest_epoch, node, boot },
             );
         } else if round.needs_revert(row, |node| self.is_live(state, node, now)) {
             // Revert the replica set change, so that a premature change does not leave the shard leaderless
@@ -200,7 +202,7 @@ impl Driver {
                 tracker,
                 Some(row),
                 now,
-                ChangeReplicaSet::ChangeReplicaSet { shard, version: row.version, members },
+                PlacementChange::ChangeReplicaSet { shard, version: row.version, members },
             );
         }
         tracker.election_round = Some(round);
@@ -216,7 +218,7 @@ impl Driver {
     ) -> bool {
         let ShardContext { shard, row, now, .. } = ctx;
         let epoch = LeaderEpoch(min_epoch_exclusive.max(row.latest_epoch).0.saturating_add(1));
-        plan.propose(tracker, Some(row), now, ChangeReplicaSet::BeginEpoch { shard, epoch })
+        plan.propose(tracker, Some(row), now, PlacementChange::BeginEpoch { shard, epoch })
     }
 
     /// Whether the node belongs to the region and is sending heartbeats.
@@ -235,7 +237,9 @@ impl Driver {
 
     /// Whether the node is live and has disk space, regardless of whether it is draining.
     fn has_capacity(&self, node: NodeId, now: Timestamp) -> bool {
-        self.liveness.has_reported(node) && self.liveness.is_live(node, now) && !self.liveness.is_disk_full(node)
+        self.liveness.has_reported(node)
+            && self.liveness.is_live(node, now)
+            && !self.liveness.is_disk_full(node)
     }
 
     /// Proposes the desired shards that the placement lacks, once it is known which nodes are live.
@@ -261,7 +265,7 @@ impl Driver {
         for shard in self.desired_shards.iter().filter(|shard| state.shard(**shard).is_none()) {
             if let Some(members) = self.initial_replica_set(state, *shard, &candidates, now) {
                 let tracker = trackers.entry(*shard).or_default();
-                plan.propose(tracker, None, now, ChangeReplicaSet::CreateShard { shard: *shard, members });
+                plan.propose(tracker, None, now, PlacementChange::CreateShard { shard: *shard, members });
             }
         }
     }
@@ -278,8 +282,9 @@ impl Driver {
     ) -> Option<Vec<NodeId>> {
         let is_reachable =
             |node: &NodeId| self.liveness.has_reported(*node) && self.is_live(state, *node, now);
-        let previous_shard =
-            self.previous_incarnation_shard(shard).filter(|previous_shard| self.desired_shards.contains(previous_shard));
+        let previous_shard = self
+            .previous_incarnation_shard(shard)
+            .filter(|previous_shard| self.desired_shards.contains(previous_shard));
         let preferred_nodes: Vec<(NodeId, Seq)> = match previous_shard {
             Some(previous_shard) => {
                 let members = &state.shard(previous_shard)?.members;
@@ -287,7 +292,8 @@ impl Driver {
             }
             None => self.live_holders(state, shard, is_reachable, now)?,
         };
-        let seq_of = |node: &NodeId| preferred_nodes.iter().find(|(holder, _)| holder == node).map(|(_, seq)| *seq);
+        let seq_of =
+            |node: &NodeId| preferred_nodes.iter().find(|(holder, _)| holder == node).map(|(_, seq)| *seq);
         // A node with a full disk is still eligible for a shard that it already holds.
         let mut members: Vec<NodeId> =
             preferred_nodes.iter().map(|(node, _)| *node).chain(candidates.iter().copied()).collect();
@@ -300,8 +306,10 @@ impl Driver {
 
     /// Returns the same shard of the previous incarnation, if `shard` belongs to the region's current one.
     fn previous_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
-        let home =
-            self.config.home_origin.filter(|home| *home == shard.origin && home.incarnation > Incarnation(1))?;
+        let home = self
+            .config
+            .home_origin
+            .filter(|home| *home == shard.origin && home.incarnation > Incarnation(1))?;
         let incarnation = Incarnation(home.incarnation.0 - 1);
         Some(ShardId { origin: Origin { incarnation, ..home }, ..shard })
     }
@@ -330,7 +338,8 @@ impl ShardTracker {
     /// Clears the pending proposal once the shard's row has changed or the proposal has timed out.
     fn clear_finished_proposal(&mut self, row: Option<&ShardRow>, config: &Config, now: Timestamp) {
         let is_pending = |proposal: &super::tracker::PendingProposal| {
-            proposal.row_when_proposed.as_ref() == row && !has_elapsed(proposal.proposed_at, now, config.propose_timeout)
+            proposal.row_when_proposed.as_ref() == row
+                && !has_elapsed(proposal.proposed_at, now, config.propose_timeout)
         };
         self.proposal = self.proposal.take().filter(is_pending);
     }

@@ -2,14 +2,14 @@
 
 use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
-use crate::placement::{ChangeReplicaSet, ElectedLeader};
+use crate::placement::{ElectedLeader, PlacementChange};
 
 /// An action for the caller. A step produces at most one proposal, and at most one message of each kind per node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Propose these changes as one command, and report the outcome as [`super::Input::StateChanged`] or
     /// [`super::Input::ProposalFailed`].
-    Propose(Vec<ChangeReplicaSet>),
+    Propose(Vec<PlacementChange>),
     /// Ask a node to promise these epochs, so that it rejects leaders of lower ones. Pass its response back as
     /// [`super::Input::Fenced`].
     Fence { node: NodeId, epochs: Vec<(ShardId, LeaderEpoch)> },

@@ -100,11 +100,16 @@ impl ElectionRound {
                 config.fence_retry_interval.saturating_mul(1 << exponent).min(config.max_fence_retry_interval)
             }),
         };
-        if self.fence_attempts.get(&node).is_some_and(|attempts| !has_elapsed(attempts.last_sent_at, now, wait)) {
+        if self
+            .fence_attempts
+            .get(&node)
+            .is_some_and(|attempts| !has_elapsed(attempts.last_sent_at, now, wait))
+        {
             return false;
         }
         let attempt_count = self.fence_attempts.get(&node).map_or(0, |attempts| attempts.count);
-        self.fence_attempts.insert(node, FenceAttempts { last_sent_at: now, count: attempt_count.saturating_add(1) });
+        self.fence_attempts
+            .insert(node, FenceAttempts { last_sent_at: now, count: attempt_count.saturating_add(1) });
         true
     }
 
@@ -173,8 +178,11 @@ impl ElectionRound {
             promises.into_iter().any(|(node, promise)| is_live(node) && self.can_win(row, promise))
         };
         let Some(previous_members) = row.previous_members.clone() else { return false };
-        let reverted_row =
-            ShardRow { members: previous_members, previous_members: Some(row.members.clone()), ..row.clone() };
+        let reverted_row = ShardRow {
+            members: previous_members,
+            previous_members: Some(row.members.clone()),
+            ..row.clone()
+        };
         let all_responded =
             row.voters().iter().all(|node| !is_live(*node) || self.promises.contains_key(node));
         all_responded && !can_win(row) && can_win(&reverted_row)
@@ -182,8 +190,9 @@ impl ElectionRound {
 
     /// Whether all voters have responded and none has a longer log than `candidate`.
     fn has_longest_log(&self, row: &ShardRow, candidate: &Promise) -> bool {
-        let is_no_longer =
-            |node: &NodeId| self.promises.get(node).is_some_and(|promise| promise.log_end <= candidate.log_end);
+        let is_no_longer = |node: &NodeId| {
+            self.promises.get(node).is_some_and(|promise| promise.log_end <= candidate.log_end)
+        };
         row.voters().iter().all(is_no_longer)
     }
 

@@ -9,7 +9,7 @@ use super::config::has_elapsed;
 use super::core::Driver;
 use super::effect::ElectionResult;
 use super::tracker::{Announcement, ShardContext, ShardTracker, StepPlan};
-use crate::placement::{ChangeReplicaSet, ElectedLeader, Placement, majority_size};
+use crate::placement::{ElectedLeader, Placement, PlacementChange, majority_size};
 
 impl Driver {
     /// Takes the next step for a shard that has a leader, one action at a time.
@@ -65,7 +65,12 @@ impl Driver {
         let Some(report) = report else { return };
         if row.previous_members.is_some() {
             if report.committed_in_epoch {
-                plan.propose(tracker, Some(row), now, ChangeReplicaSet::FinishSetChange { shard, epoch: elected.epoch });
+                plan.propose(
+                    tracker,
+                    Some(row),
+                    now,
+                    PlacementChange::FinishSetChange { shard, epoch: elected.epoch },
+                );
             }
             return;
         }
@@ -113,7 +118,10 @@ impl Driver {
                     && self.liveness.last_heartbeat(elected.node) > announcement.sent_at
             });
         for node in row.members.iter().chain(row.learner.iter()) {
-            if is_new_election || self.returned_nodes.contains(node) || (should_resend && *node == elected.node) {
+            if is_new_election
+                || self.returned_nodes.contains(node)
+                || (should_resend && *node == elected.node)
+            {
                 plan.announce(*node, &election);
             }
         }

@@ -9,7 +9,7 @@ use super::core::Driver;
 use super::input::LeaderReport;
 use super::rank::{Ranking, rank};
 use super::tracker::{ShardContext, ShardTracker, StepPlan};
-use crate::placement::{ChangeReplicaSet, ReplicaMove, Placement, ShardRow, majority_size};
+use crate::placement::{Placement, PlacementChange, ReplicaMove, ShardRow, majority_size};
 
 /// The next change that a replica set needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,11 +41,14 @@ impl Driver {
             None => self.next_action(ctx, report, plan),
         };
         if let Some(learner) = row.learner {
-            let allows_learner = |target_node: Option<NodeId>| target_node.is_none_or(|target_node| target_node == learner);
+            let allows_learner =
+                |target_node: Option<NodeId>| target_node.is_none_or(|target_node| target_node == learner);
             let is_needed = match action {
                 RepairAction::AddReplica(target_node) if allows_learner(target_node) => true,
                 // Keep the learner if an automatic repair needs it. The operator's move waits for that repair.
-                RepairAction::AddReplica(_) => self.next_action(ctx, report, plan) == RepairAction::AddReplica(None),
+                RepairAction::AddReplica(_) => {
+                    self.next_action(ctx, report, plan) == RepairAction::AddReplica(None)
+                }
                 _ => false,
             };
             let is_unusable = !state.is_active(learner)
@@ -56,7 +59,7 @@ impl Driver {
                     tracker,
                     Some(row),
                     now,
-                    ChangeReplicaSet::SetLearner { shard, version: row.version, node: None },
+                    PlacementChange::SetLearner { shard, version: row.version, node: None },
                 );
             } else if report.caught_up_learner == Some(learner) {
                 let mut members = row.members.clone();
@@ -69,7 +72,7 @@ impl Driver {
         match action {
             RepairAction::Nothing => {}
             RepairAction::CancelMove => {
-                plan.propose(tracker, Some(row), now, ChangeReplicaSet::CancelMove { shard });
+                plan.propose(tracker, Some(row), now, PlacementChange::CancelMove { shard });
             }
             RepairAction::RemoveReplica(node) => {
                 let members = row.members.iter().filter(|member| **member != node).copied().collect();
@@ -88,7 +91,7 @@ impl Driver {
                     tracker,
                     Some(row),
                     now,
-                    ChangeReplicaSet::SetLearner { shard, version, node: Some(node) },
+                    PlacementChange::SetLearner { shard, version, node: Some(node) },
                 ) {
                     plan.changing_shards += 1;
                     *replica_counts(state, plan).entry(node).or_default() += 1;
@@ -115,7 +118,7 @@ impl Driver {
                 tracker,
                 Some(row),
                 now,
-                ChangeReplicaSet::ChangeReplicaSet { shard, version: row.version, members },
+                PlacementChange::ChangeReplicaSet { shard, version: row.version, members },
             );
         }
     }
@@ -157,8 +160,8 @@ impl Driver {
         if row.members.len() > target_replicas {
             return RepairAction::RemoveReplica(self.member_to_remove(ctx, report, plan));
         }
-        let needs_replica =
-            row.members.len() < target_replicas || row.members.iter().any(|node| self.must_be_replaced(ctx, *node));
+        let needs_replica = row.members.len() < target_replicas
+            || row.members.iter().any(|node| self.must_be_replaced(ctx, *node));
         if needs_replica { RepairAction::AddReplica(None) } else { RepairAction::Nothing }
     }
 
@@ -192,14 +195,22 @@ impl Driver {
         let is_stuck = |node: &&NodeId| self.must_be_replaced(ctx, **node) && !removable.contains(node);
         let stuck_count = row.members.iter().filter(is_stuck).count();
         if row.members.len() - stuck_count > target_replicas.max(current_shard.members.len()) {
-            return removable.first().map_or(RepairAction::Nothing, |node| RepairAction::RemoveReplica(*node));
+            return removable
+                .first()
+                .map_or(RepairAction::Nothing, |node| RepairAction::RemoveReplica(*node));
         }
         // If the current shard's nodes are full, place the replica elsewhere until one has space.
         let is_blocked = current_shard.members.iter().any(|node| {
-            !row.members.contains(node) && self.is_live(state, *node, now) && self.liveness.is_disk_full(*node)
+            !row.members.contains(node)
+                && self.is_live(state, *node, now)
+                && self.liveness.is_disk_full(*node)
         });
         let healthy_count = row.members.iter().filter(|node| !self.must_be_replaced(ctx, **node)).count();
-        if is_blocked && healthy_count < target_replicas { RepairAction::AddReplica(None) } else { RepairAction::Nothing }
+        if is_blocked && healthy_count < target_replicas {
+            RepairAction::AddReplica(None)
+        } else {
+            RepairAction::Nothing
+        }
     }
 
     /// Returns a member of the current shard that lacks a replica of the past incarnation's shard. The leader is
@@ -213,7 +224,8 @@ impl Driver {
         };
         // Keep a learner that is already suitable.
         let preferred_nodes = [row.learner, current_shard.last_elected.map(|elected| elected.node)];
-        let mut candidates = preferred_nodes.into_iter().flatten().chain(current_shard.members.iter().copied());
+        let mut candidates =
+            preferred_nodes.into_iter().flatten().chain(current_shard.members.iter().copied());
         candidates.find(lacks_replica)
     }
 
@@ -227,12 +239,13 @@ impl Driver {
         report: LeaderReport,
     ) -> Vec<NodeId> {
         let ShardContext { state, shard, row, now } = ctx;
-        let stored_seq =
-            |node: &NodeId| self.config.past_shard_holders.get(&shard).and_then(|stored_seq| stored_seq.get(node)).copied();
+        let stored_seq = |node: &NodeId| {
+            self.config.past_shard_holders.get(&shard).and_then(|stored_seq| stored_seq.get(node)).copied()
+        };
         let removable = |node: &&NodeId| {
             let is_dead = self.liveness.is_dead_for(**node, self.config.dead_member_grace, now);
-            let is_replicated =
-                report.committed_in_epoch && stored_seq(node).is_none_or(|stored_seq| stored_seq <= report.durable_seq);
+            let is_replicated = report.committed_in_epoch
+                && stored_seq(node).is_none_or(|stored_seq| stored_seq <= report.durable_seq);
             let is_abandoned = is_dead && !state.is_active(**node);
             !current_shard.members.contains(node)
                 && (is_abandoned || (is_replicated && (is_dead || self.is_live(state, **node, now))))
@@ -277,7 +290,10 @@ impl Driver {
             .map(|(id, _)| id)
             .filter(|id| !row.members.contains(id) && self.can_take_replica(state, *id, now))
             .min_by_key(|id| {
-                (replicas_per_node.get(id).copied().unwrap_or(0), std::cmp::Reverse(rank(Ranking::Replica, shard, *id)))
+                (
+                    replicas_per_node.get(id).copied().unwrap_or(0),
+                    std::cmp::Reverse(rank(Ranking::Replica, shard, *id)),
+                )
             })
     }
 }

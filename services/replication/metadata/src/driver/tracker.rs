@@ -6,7 +6,7 @@ use meridian_types::{LeaderEpoch, NodeId, ShardId, Timestamp};
 
 use super::effect::{Effect, ElectionResult};
 use super::election::ElectionRound;
-use crate::placement::{ChangeReplicaSet, Placement, ShardRow};
+use crate::placement::{Placement, PlacementChange, ShardRow};
 
 /// Limited so that a command fits in one Raft message.
 const MAX_CHANGES_PER_PROPOSAL: usize = 500;
@@ -56,7 +56,7 @@ pub(super) struct ShardContext<'a> {
 /// The effects collected during one step.
 #[derive(Debug, Default)]
 pub(super) struct StepPlan {
-    changes: Vec<ChangeReplicaSet>,
+    changes: Vec<PlacementChange>,
     fence_requests: BTreeMap<NodeId, Vec<(ShardId, LeaderEpoch)>>,
     announcements: BTreeMap<NodeId, Vec<ElectionResult>>,
     /// Whether proposals are suspended in this step.
@@ -79,13 +79,17 @@ impl StepPlan {
         tracker: &mut ShardTracker,
         row: Option<&ShardRow>,
         now: Timestamp,
-        change: ChangeReplicaSet,
+        change: PlacementChange,
     ) -> bool {
-        if self.proposals_paused || tracker.proposal.is_some() || self.changes.len() >= MAX_CHANGES_PER_PROPOSAL {
+        if self.proposals_paused
+            || tracker.proposal.is_some()
+            || self.changes.len() >= MAX_CHANGES_PER_PROPOSAL
+        {
             return false;
         }
-        let adds_learner = matches!(change, ChangeReplicaSet::SetLearner { node: Some(_), .. });
-        tracker.proposal = Some(PendingProposal { proposed_at: now, row_when_proposed: row.cloned(), adds_learner });
+        let adds_learner = matches!(change, PlacementChange::SetLearner { node: Some(_), .. });
+        tracker.proposal =
+            Some(PendingProposal { proposed_at: now, row_when_proposed: row.cloned(), adds_learner });
         self.changes.push(change);
         true
     }

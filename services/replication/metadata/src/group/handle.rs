@@ -101,8 +101,9 @@ impl<M: StateMachine> GroupHandle<M> {
     /// # Errors
     /// [`ProposeError`] if no leader responded in time.
     pub async fn propose_bytes(&self, command: Bytes, timeout: Duration) -> Result<Bytes, ProposeError> {
-        let (_, reply) =
-            self.run_on_runtime(move |shared| async move { shared.propose(command, timeout).await }).await??;
+        let (_, reply) = self
+            .run_on_runtime(move |shared| async move { shared.propose(command, timeout).await })
+            .await??;
         Ok(reply)
     }
 
@@ -173,7 +174,10 @@ impl<M: StateMachine> GroupHandle<M> {
     }
 
     /// Runs `work` on the group's runtime.
-    pub(super) async fn run_on_runtime<T, F>(&self, work: impl FnOnce(Arc<SharedGroupState<M>>) -> F) -> Result<T, ProposeError>
+    pub(super) async fn run_on_runtime<T, F>(
+        &self,
+        work: impl FnOnce(Arc<SharedGroupState<M>>) -> F,
+    ) -> Result<T, ProposeError>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
@@ -205,8 +209,9 @@ impl GroupHandle<Catalog> {
         timeout: Duration,
     ) -> Result<(Reply, u64), ProposeError> {
         let command = command.to_bytes();
-        let (index, reply) =
-            self.run_on_runtime(move |shared| async move { shared.propose(command, timeout).await }).await??;
+        let (index, reply) = self
+            .run_on_runtime(move |shared| async move { shared.propose(command, timeout).await })
+            .await??;
         Ok((catalog::reply_from_bytes(&reply)?, index + 1))
     }
 
@@ -232,7 +237,8 @@ impl GroupHandle<Catalog> {
         let dry_run = Command::new(meridian_types::Timestamp(0), Change::Genesis(genesis.clone()));
         Catalog::default().apply(dry_run)?;
         let founders = genesis.nodes.iter().map(|node| (node.id, node.peer_address.clone())).collect();
-        self.run_on_runtime(move |shared| async move { initialize_raft(&shared, cluster, founders).await }).await??;
+        self.run_on_runtime(move |shared| async move { initialize_raft(&shared, cluster, founders).await })
+            .await??;
         match self.propose(command, timeout).await? {
             Ok(_) => Ok(()),
             Err(error)
@@ -266,10 +272,11 @@ impl GroupHandle<Placement> {
         }
         let cluster = bootstrap.cluster;
         // Validate first, so that an invalid change does not initialise the voters.
-        Placement::default().apply_change(placement::ChangeReplicaSet::Bootstrap(bootstrap.clone()))?;
+        Placement::default().apply_change(placement::PlacementChange::Bootstrap(bootstrap.clone()))?;
         let members = bootstrap.nodes.iter().map(|node| (node.node, node.peer_address.clone())).collect();
-        self.run_on_runtime(move |shared| async move { initialize_raft(&shared, cluster, members).await }).await??;
-        let command = placement::Command { changes: vec![placement::ChangeReplicaSet::Bootstrap(bootstrap)] };
+        self.run_on_runtime(move |shared| async move { initialize_raft(&shared, cluster, members).await })
+            .await??;
+        let command = placement::Command { changes: vec![placement::PlacementChange::Bootstrap(bootstrap)] };
         let reply = self.propose_bytes(command.to_bytes(), timeout).await?;
         let outcomes = placement::reply_from_bytes(&reply).map_err(ProposeError::from)?;
         match outcomes.into_iter().next() {

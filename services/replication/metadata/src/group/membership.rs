@@ -13,7 +13,9 @@ use tokio::time::timeout;
 use super::handle::GroupHandle;
 use super::session::SharedGroupState;
 use crate::machine::StateMachine;
-use crate::members::{DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_membership_step};
+use crate::members::{
+    DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_membership_step,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A membership change that times out continues in the background, and the next poll sees its progress.
@@ -41,7 +43,11 @@ impl<M: StateMachine> GroupHandle<M> {
                 _ => String::new(),
             };
             tracing::info!(group = M::GROUP, %step, "changing Raft membership");
-            let result = self.run_on_runtime(move |shared| async move { shared.apply_membership_step(step, address).await }).await;
+            let result = self
+                .run_on_runtime(
+                    move |shared| async move { shared.apply_membership_step(step, address).await },
+                )
+                .await;
             if let Err(error) = result.unwrap_or_else(|stopped| Err(stopped.to_string())) {
                 tracing::warn!(group = M::GROUP, error, "failed to change Raft membership; will retry");
             }
@@ -69,9 +75,10 @@ impl<M: StateMachine> GroupHandle<M> {
             if heartbeats.is_none_or(|heartbeat_at| heartbeat_at.elapsed() > unreachable_after) {
                 return MemberState::Unreachable;
             }
-            let matched_index = matched_log_ids.get(id).and_then(Option::as_ref).map_or(0, |log_id| log_id.index);
-            let is_caught_up =
-                matched_index + CAUGHT_UP_LAG_ENTRIES >= metrics.last_log_index.unwrap_or(0) && matched_index > 0;
+            let matched_index =
+                matched_log_ids.get(id).and_then(Option::as_ref).map_or(0, |log_id| log_id.index);
+            let is_caught_up = matched_index + CAUGHT_UP_LAG_ENTRIES >= metrics.last_log_index.unwrap_or(0)
+                && matched_index > 0;
             if is_caught_up { MemberState::CaughtUp } else { MemberState::Lagging }
         };
         let to_node_id = |id: u64| u32::try_from(id).ok().map(NodeId);

@@ -56,7 +56,9 @@ pub(super) struct Peer<M> {
 
 impl<M: StateMachine> Peer<M> {
     fn node(&self) -> Result<NodeId, RPCError<TypeConfig>> {
-        u32::try_from(self.target_node_id).map(NodeId).map_err(|_| unreachable_error("the node id exceeds 32 bits"))
+        u32::try_from(self.target_node_id)
+            .map(NodeId)
+            .map_err(|_| unreachable_error("the node id exceeds 32 bits"))
     }
 
     async fn call_with_timeout<T>(

@@ -103,7 +103,8 @@ impl<M: StateMachine> Peers<M> {
             && !self.store.published_state.version().machine.is_removed(from_node)
         {
             let bootstrapped_at = (header.founded_at_ms > 0).then_some(Timestamp(header.founded_at_ms));
-            let message = StrayMessage { cluster, bootstrapped_at, from_node, to_node: NodeId(header.to_node) };
+            let message =
+                StrayMessage { cluster, bootstrapped_at, from_node, to_node: NodeId(header.to_node) };
             self.stray_message.send_replace(Some(message));
         }
     }
@@ -128,7 +129,8 @@ impl<M: StateMachine> Peers<M> {
                 M::GROUP
             ));
         }
-        let is_for_other_disk = !header.to_disk.is_empty() && header.to_disk != self.local_identity.disk.to_string();
+        let is_for_other_disk =
+            !header.to_disk.is_empty() && header.to_disk != self.local_identity.disk.to_string();
         if is_for_other_disk {
             self.record_stray(header);
         }

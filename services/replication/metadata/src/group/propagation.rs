@@ -61,7 +61,11 @@ impl<M: StateMachine> SharedGroupState<M> {
     async fn query_applied(&self, node: NodeId, entry_count: u64, wait: Duration) -> Result<u64, Status> {
         let mut client = self.peers.client(node).map_err(|error| Status::unavailable(error.to_string()))?;
         let timeout_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-        let request = v1::RaftCatchUpRequest { header: Some(self.peers.build_header(node)), entries: entry_count, timeout_ms };
+        let request = v1::RaftCatchUpRequest {
+            header: Some(self.peers.build_header(node)),
+            entries: entry_count,
+            timeout_ms,
+        };
         match timeout(wait + ROUND_TRIP_MARGIN, client.catch_up(request)).await {
             Ok(response) => Ok(response?.into_inner().entries),
             Err(_) => Err(Status::deadline_exceeded("timed out")),

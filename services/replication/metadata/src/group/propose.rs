@@ -199,7 +199,9 @@ impl<M: StateMachine> SharedGroupState<M> {
             LeaderRequest::Barrier => match self.local_read_index(raft, deadline).await {
                 AttemptOutcome::Done(index) => AttemptOutcome::Done((index, Bytes::new())),
                 AttemptOutcome::NotLeader(leader) => AttemptOutcome::NotLeader(leader),
-                AttemptOutcome::Failed(error) | AttemptOutcome::OutcomeUnknown(error) => AttemptOutcome::Failed(error),
+                AttemptOutcome::Failed(error) | AttemptOutcome::OutcomeUnknown(error) => {
+                    AttemptOutcome::Failed(error)
+                }
             },
         }
     }
@@ -213,9 +215,9 @@ impl<M: StateMachine> SharedGroupState<M> {
     ) -> AttemptOutcome<LeaderResponse> {
         let write_result = timeout_at(deadline, raft.client_write(CommandBytes(command))).await;
         match write_result {
-            Err(_) => {
-                AttemptOutcome::OutcomeUnknown("this node is the leader, but cannot reach a majority of the voters".into())
-            }
+            Err(_) => AttemptOutcome::OutcomeUnknown(
+                "this node is the leader, but cannot reach a majority of the voters".into(),
+            ),
             Ok(Ok(write_result)) => AttemptOutcome::Done((write_result.log_id.index, write_result.data.0)),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(redirect)))) => {
                 AttemptOutcome::NotLeader(redirect.leader_id.and_then(to_node_id))
@@ -226,11 +228,15 @@ impl<M: StateMachine> SharedGroupState<M> {
     }
 
     /// Returns the index that a linearizable read must wait for. Succeeds only on the leader.
-    pub(super) async fn local_read_index(&self, raft: &GroupRaft<M>, deadline: Instant) -> AttemptOutcome<u64> {
+    pub(super) async fn local_read_index(
+        &self,
+        raft: &GroupRaft<M>,
+        deadline: Instant,
+    ) -> AttemptOutcome<u64> {
         match timeout_at(deadline, raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
-            Err(_) => {
-                AttemptOutcome::Failed("this node is the leader, but cannot reach a majority of the voters".into())
-            }
+            Err(_) => AttemptOutcome::Failed(
+                "this node is the leader, but cannot reach a majority of the voters".into(),
+            ),
             Ok(Ok((id, _))) => AttemptOutcome::Done(id.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(redirect)))) => {
                 AttemptOutcome::NotLeader(redirect.leader_id.and_then(to_node_id))
@@ -239,7 +245,12 @@ impl<M: StateMachine> SharedGroupState<M> {
         }
     }
 
-    async fn forward(&self, leader: NodeId, request: LeaderRequest, deadline: Instant) -> AttemptOutcome<LeaderResponse> {
+    async fn forward(
+        &self,
+        leader: NodeId,
+        request: LeaderRequest,
+        deadline: Instant,
+    ) -> AttemptOutcome<LeaderResponse> {
         let mut client = match self.peers.client(leader) {
             Ok(client) => client,
             Err(error) => return AttemptOutcome::Failed(error.to_string()),
@@ -249,9 +260,14 @@ impl<M: StateMachine> SharedGroupState<M> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
         let header = Some(self.peers.build_header(leader));
-        let timed_out = || AttemptOutcome::OutcomeUnknown(format!("node {leader}, the last known leader, is unreachable"));
+        let timed_out = || {
+            AttemptOutcome::OutcomeUnknown(format!("node {leader}, the last known leader, is unreachable"))
+        };
         let rpc_failure = |status: tonic::Status| {
-            AttemptOutcome::OutcomeUnknown(format!("node {leader}, the last known leader: {}", status.message()))
+            AttemptOutcome::OutcomeUnknown(format!(
+                "node {leader}, the last known leader: {}",
+                status.message()
+            ))
         };
         match request {
             LeaderRequest::Command(command) => {
@@ -260,9 +276,15 @@ impl<M: StateMachine> SharedGroupState<M> {
                     Err(_) => timed_out(),
                     Ok(Err(status)) => rpc_failure(status),
                     Ok(Ok(response)) => match response.into_inner().result {
-                        Some(ProposeResult::Proposed(proposed)) => AttemptOutcome::Done((proposed.index, proposed.reply)),
-                        Some(ProposeResult::NotLeader(redirect)) => AttemptOutcome::NotLeader(redirect.leader.map(NodeId)),
-                        None => AttemptOutcome::OutcomeUnknown(format!("node {leader} sent an empty response")),
+                        Some(ProposeResult::Proposed(proposed)) => {
+                            AttemptOutcome::Done((proposed.index, proposed.reply))
+                        }
+                        Some(ProposeResult::NotLeader(redirect)) => {
+                            AttemptOutcome::NotLeader(redirect.leader.map(NodeId))
+                        }
+                        None => {
+                            AttemptOutcome::OutcomeUnknown(format!("node {leader} sent an empty response"))
+                        }
                     },
                 }
             }
@@ -273,7 +295,9 @@ impl<M: StateMachine> SharedGroupState<M> {
                     Ok(Err(status)) => rpc_failure(status),
                     Ok(Ok(response)) => match response.into_inner().result {
                         Some(BarrierResult::ReadIndex(index)) => AttemptOutcome::Done((index, Bytes::new())),
-                        Some(BarrierResult::NotLeader(redirect)) => AttemptOutcome::NotLeader(redirect.leader.map(NodeId)),
+                        Some(BarrierResult::NotLeader(redirect)) => {
+                            AttemptOutcome::NotLeader(redirect.leader.map(NodeId))
+                        }
                         None => AttemptOutcome::Failed(format!("node {leader} sent an empty response")),
                     },
                 }

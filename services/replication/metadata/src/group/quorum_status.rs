@@ -31,11 +31,14 @@ impl<M: StateMachine> SharedGroupState<M> {
     fn quorum_status_within(&self, raft: &GroupRaft<M>, max_contact_age: Duration) -> QuorumStatus {
         let metrics = raft.metrics().borrow_watched().clone();
         let leader = if metrics.state == ServerState::Leader {
-            let has_quorum = metrics.last_quorum_acked.is_some_and(|contact_at| contact_at.elapsed() < max_contact_age);
+            let has_quorum =
+                metrics.last_quorum_acked.is_some_and(|contact_at| contact_at.elapsed() < max_contact_age);
             has_quorum.then_some(self.config.node)
         } else {
             let last_contact = *self.last_leader_contact.lock();
-            last_contact.filter(|(_, contact_at)| contact_at.elapsed() < max_contact_age).map(|(leader, _)| leader)
+            last_contact
+                .filter(|(_, contact_at)| contact_at.elapsed() < max_contact_age)
+                .map(|(leader, _)| leader)
         };
         let to_node_id = |id: &u64| u32::try_from(*id).ok().map(NodeId);
         let voter_configs = metrics.membership_config.get_joint_config().iter();
@@ -78,7 +81,8 @@ impl<M: StateMachine> GroupHandle<M> {
 
     /// Returns the leader, if it contacted this node or had a quorum within `max_contact_age`.
     pub(super) fn leader_within(&self, max_contact_age: Duration) -> Option<NodeId> {
-        let recent_leader = self.0.raft().and_then(|raft| self.0.quorum_status_within(&raft, max_contact_age).leader);
+        let recent_leader =
+            self.0.raft().and_then(|raft| self.0.quorum_status_within(&raft, max_contact_age).leader);
         // A sole voter counts as leader without recent contact, because it needs no acknowledgements.
         let status = self.status();
         let is_sole_voter = status.role == Role::Leader && status.voters == [status.node];

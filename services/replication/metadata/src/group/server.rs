@@ -26,8 +26,8 @@ use crate::catalog::Catalog;
 use crate::machine::StateMachine;
 use crate::placement::Placement;
 use crate::raft::{
-    InvalidMessageError, Snapshot, entry_from_wire, log_id_from_wire, log_id_to_wire, snapshot_meta_from_wire,
-    vote_from_wire, vote_to_wire,
+    InvalidMessageError, Snapshot, entry_from_wire, log_id_from_wire, log_id_to_wire,
+    snapshot_meta_from_wire, vote_from_wire, vote_to_wire,
 };
 
 /// Limited because an incoming snapshot is buffered in memory until it is complete.
@@ -188,13 +188,18 @@ impl<M: StateMachine> RaftServer<M> {
             let raft = validate_request(&shared, request.header.as_ref())?;
             M::check(&request.command)
                 .map_err(|error| Status::from(ApiError::new(Reason::VersionUnsupported, error.0)))?;
-            let attempt = shared.propose_locally(&raft, request.command, capped_deadline(request.timeout_ms)).await;
+            let attempt =
+                shared.propose_locally(&raft, request.command, capped_deadline(request.timeout_ms)).await;
             let result = match attempt {
-                AttemptOutcome::Done((index, reply)) => ProposeResult::Proposed(v1::RaftProposed { index, reply }),
+                AttemptOutcome::Done((index, reply)) => {
+                    ProposeResult::Proposed(v1::RaftProposed { index, reply })
+                }
                 AttemptOutcome::NotLeader(leader) => {
                     ProposeResult::NotLeader(v1::RaftNotLeader { leader: leader.map(|node| node.0) })
                 }
-                AttemptOutcome::Failed(reason) | AttemptOutcome::OutcomeUnknown(reason) => return Err(raft_error(reason)),
+                AttemptOutcome::Failed(reason) | AttemptOutcome::OutcomeUnknown(reason) => {
+                    return Err(raft_error(reason));
+                }
             };
             Ok(v1::RaftProposeResponse { result: Some(result) })
         })
@@ -213,7 +218,9 @@ impl<M: StateMachine> RaftServer<M> {
                 AttemptOutcome::NotLeader(leader) => {
                     BarrierResult::NotLeader(v1::RaftNotLeader { leader: leader.map(|node| node.0) })
                 }
-                AttemptOutcome::Failed(reason) | AttemptOutcome::OutcomeUnknown(reason) => return Err(raft_error(reason)),
+                AttemptOutcome::Failed(reason) | AttemptOutcome::OutcomeUnknown(reason) => {
+                    return Err(raft_error(reason));
+                }
             };
             Ok(v1::RaftBarrierResponse { result: Some(result) })
         })
@@ -315,7 +322,8 @@ impl RaftService for RaftRouter {
         request: Request<Streaming<v1::RaftSnapshotChunk>>,
     ) -> Result<Response<v1::RaftSnapshotResponse>, Status> {
         let (_, extensions, mut chunks) = request.into_parts();
-        let Some(Chunk::Begin(snapshot_header)) = chunks.message().await?.and_then(|message| message.chunk) else {
+        let Some(Chunk::Begin(snapshot_header)) = chunks.message().await?.and_then(|message| message.chunk)
+        else {
             return Err(invalid_argument(InvalidMessageError("the snapshot does not start with a header")));
         };
         match self.route_to_placement(snapshot_header.header.as_ref(), &extensions)? {

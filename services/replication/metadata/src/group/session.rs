@@ -119,7 +119,11 @@ impl<M: StateMachine> SharedGroupState<M> {
 }
 
 /// Logs each new leader, and turns a failure of Raft into a failure of the process.
-async fn monitor_raft<M: StateMachine>(raft: GroupRaft<M>, stopping: Arc<AtomicBool>, on_fatal: FatalHandler) {
+async fn monitor_raft<M: StateMachine>(
+    raft: GroupRaft<M>,
+    stopping: Arc<AtomicBool>,
+    on_fatal: FatalHandler,
+) {
     let mut metrics = raft.metrics();
     drop(raft);
     let mut logged_leader = None;

@@ -26,7 +26,9 @@ impl StrayMessage {
         // If the sender sent no time, compare node ids: a node keeps its disk within one bootstrap, so a sender that
         // knows this node by another disk belongs to a different bootstrap.
         self.cluster == cluster
-            && self.bootstrapped_at.map_or(self.to_node == local_node, |sender_time| sender_time < bootstrapped_at)
+            && self
+                .bootstrapped_at
+                .map_or(self.to_node == local_node, |sender_time| sender_time < bootstrapped_at)
     }
 }
 

@@ -111,7 +111,8 @@ pub fn next_membership_step(
         return Some(MembershipStep::AddLearner(*node));
     }
     let voters = desired_voters(policy, desired, view);
-    let reachable_count = voters.iter().filter(|node| !view.has_state(**node, MemberState::Unreachable)).count();
+    let reachable_count =
+        voters.iter().filter(|node| !view.has_state(**node, MemberState::Unreachable)).count();
     if voters != view.voters && reachable_count > voters.len() / 2 {
         return Some(MembershipStep::SetVoters(voters));
     }
@@ -153,7 +154,9 @@ fn desired_voters(
         candidate_voters.insert(node);
         *region_counts.entry(region).or_default() += 1;
         let max_region_votes = region_counts.values().copied().max().unwrap_or(0);
-        let is_balanced = region_counts.len() < 3 || max_region_votes * 2 < candidate_voters.len() || max_region_votes <= max_votes_before;
+        let is_balanced = region_counts.len() < 3
+            || max_region_votes * 2 < candidate_voters.len()
+            || max_region_votes <= max_votes_before;
         if !candidate_voters.len().is_multiple_of(2) && is_balanced {
             best_voters.clone_from(&candidate_voters);
         }

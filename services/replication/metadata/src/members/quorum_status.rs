@@ -54,11 +54,20 @@ mod tests {
     fn loses_quorum_if_either_voter_set_loses_majority() {
         let lost_nodes = BTreeSet::from([NodeId(1), NodeId(2)]);
         assert!(status_with_voters(&[&[1, 2, 3]]).loses_quorum_without(&lost_nodes));
-        assert!(status_with_voters(&[&[1, 2, 3, 4]]).loses_quorum_without(&lost_nodes), "half is no majority");
+        assert!(
+            status_with_voters(&[&[1, 2, 3, 4]]).loses_quorum_without(&lost_nodes),
+            "half is no majority"
+        );
         assert!(!status_with_voters(&[&[1, 2, 3, 4, 5]]).loses_quorum_without(&lost_nodes));
-        assert!(status_with_voters(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).loses_quorum_without(&lost_nodes), "both must agree");
+        assert!(
+            status_with_voters(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).loses_quorum_without(&lost_nodes),
+            "both must agree"
+        );
         assert!(!status_with_voters(&[&[3, 4, 5]]).loses_quorum_without(&lost_nodes));
-        assert!(!status_with_voters(&[]).loses_quorum_without(&lost_nodes), "who knows of no members knows nothing");
+        assert!(
+            !status_with_voters(&[]).loses_quorum_without(&lost_nodes),
+            "who knows of no members knows nothing"
+        );
         let status = QuorumStatus { leader: Some(NodeId(7)), ..status_with_voters(&[&[1], &[2, 3]]) };
         assert_eq!(QuorumStatus::from_wire(status.to_wire()), status);
     }

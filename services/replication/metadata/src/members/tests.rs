@@ -39,7 +39,10 @@ fn fourth_node_stays_learner() {
     let four_nodes = desired_with(THREE_US_NODES, &[(4, 1)]);
     for policy in [VoterPolicy::Catalog, VoterPolicy::Placement] {
         let view_before = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[]);
-        assert_eq!(next_membership_step(policy, &four_nodes, &view_before), Some(MembershipStep::AddLearner(NodeId(4))));
+        assert_eq!(
+            next_membership_step(policy, &four_nodes, &view_before),
+            Some(MembershipStep::AddLearner(NodeId(4)))
+        );
         let learner_lagging = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
         assert_eq!(next_membership_step(policy, &four_nodes, &learner_lagging), None);
         let learner_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
@@ -107,7 +110,11 @@ fn grows_voters_to_three_then_five() {
         next_membership_step(VoterPolicy::Placement, &seven_nodes, &all_caught_up),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
     );
-    assert_eq!(next_membership_step(VoterPolicy::Catalog, &seven_nodes, &all_caught_up), None, "three of a region");
+    assert_eq!(
+        next_membership_step(VoterPolicy::Catalog, &seven_nodes, &all_caught_up),
+        None,
+        "three of a region"
+    );
     let founders = leader_view(&[1, 2, 3, 4, 5, 6, 7], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
     assert_eq!(
         next_membership_step(VoterPolicy::Placement, &seven_nodes, &founders),
@@ -127,7 +134,11 @@ fn no_region_gains_half_of_catalog_votes() {
     let three_regions: &[(u32, u16)] = &[(1, 1), (2, 2), (3, 3)];
     let extra_us_nodes = desired_with(three_regions, &[(4, 1), (5, 1)]);
     let all_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4, 5], &[], &[]);
-    assert_eq!(next_membership_step(VoterPolicy::Catalog, &extra_us_nodes, &all_caught_up), None, "us alone would decide");
+    assert_eq!(
+        next_membership_step(VoterPolicy::Catalog, &extra_us_nodes, &all_caught_up),
+        None,
+        "us alone would decide"
+    );
     let extra = desired_with(three_regions, &[(4, 1), (5, 2)]);
     assert_eq!(
         next_membership_step(VoterPolicy::Catalog, &extra, &all_caught_up),
@@ -158,7 +169,10 @@ fn finishes_joint_change_first_and_removes_learners_last() {
     let mut joint = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4], &[], &[]);
     joint.is_joint = true;
     let four_nodes = desired_with(THREE_US_NODES, &[(4, 1)]);
-    assert_eq!(next_membership_step(VoterPolicy::Placement, &four_nodes, &joint), Some(MembershipStep::FinishJoint));
+    assert_eq!(
+        next_membership_step(VoterPolicy::Placement, &four_nodes, &joint),
+        Some(MembershipStep::FinishJoint)
+    );
     let obsolete_learner = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[4]);
     assert_eq!(
         next_membership_step(VoterPolicy::Placement, &desired_members(THREE_US_NODES), &obsolete_learner),

@@ -3,7 +3,7 @@
 
 use meridian_types::{NodeId, ShardId};
 
-use super::command::{ChangeReplicaSet, Command};
+use super::command::{Command, PlacementChange};
 use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, Reply, reject};
 use super::rows::{NodeRow, ShardRow};
 use super::state::Placement;
@@ -18,35 +18,35 @@ impl Placement {
     ///
     /// # Errors
     /// [`PlacementError`] if the change is rejected. The state is then unchanged.
-    pub fn apply_change(&mut self, change: ChangeReplicaSet) -> Outcome {
-        if self.region_info.is_none() && !matches!(change, ChangeReplicaSet::Bootstrap(_)) {
+    pub fn apply_change(&mut self, change: PlacementChange) -> Outcome {
+        if self.region_info.is_none() && !matches!(change, PlacementChange::Bootstrap(_)) {
             return Err(reject(
                 Code::NotFounded,
                 "the region is not bootstrapped yet; wait for its first nodes to start",
             ));
         }
         match change {
-            ChangeReplicaSet::Bootstrap(bootstrap) => self.bootstrap(bootstrap),
-            ChangeReplicaSet::JoinNode(join) => self.join(join),
-            ChangeReplicaSet::Drain { node } => self.drain(node),
-            ChangeReplicaSet::Undrain { node } => self.undrain(node),
-            ChangeReplicaSet::RemoveNode { node } => self.remove_node(node),
-            ChangeReplicaSet::SetReplication { replicas } => self.set_replication(replicas),
-            ChangeReplicaSet::CreateShard { shard, members } => self.create_shard(shard, members),
-            ChangeReplicaSet::BeginEpoch { shard, epoch } => self.begin_epoch(shard, epoch),
-            ChangeReplicaSet::Elect { shard, epoch, node, boot } => self.elect(shard, epoch, node, boot),
-            ChangeReplicaSet::SetLearner { shard, version, node } => self.set_learner(shard, version, node),
-            ChangeReplicaSet::ChangeReplicaSet { shard, version, members } => {
+            PlacementChange::Bootstrap(bootstrap) => self.bootstrap(bootstrap),
+            PlacementChange::JoinNode(join) => self.join(join),
+            PlacementChange::Drain { node } => self.drain(node),
+            PlacementChange::Undrain { node } => self.undrain(node),
+            PlacementChange::RemoveNode { node } => self.remove_node(node),
+            PlacementChange::SetReplication { replicas } => self.set_replication(replicas),
+            PlacementChange::CreateShard { shard, members } => self.create_shard(shard, members),
+            PlacementChange::BeginEpoch { shard, epoch } => self.begin_epoch(shard, epoch),
+            PlacementChange::Elect { shard, epoch, node, boot } => self.elect(shard, epoch, node, boot),
+            PlacementChange::SetLearner { shard, version, node } => self.set_learner(shard, version, node),
+            PlacementChange::ChangeReplicaSet { shard, version, members } => {
                 self.change_members(shard, version, members)
             }
-            ChangeReplicaSet::FinishSetChange { shard, epoch } => self.finish_set_change(shard, epoch),
-            ChangeReplicaSet::Move { shard, from, to } => self.begin_move(shard, from, to),
-            ChangeReplicaSet::CancelMove { shard } => self.cancel_move(shard),
-            ChangeReplicaSet::PutSkip(skip) => {
+            PlacementChange::FinishSetChange { shard, epoch } => self.finish_set_change(shard, epoch),
+            PlacementChange::Move { shard, from, to } => self.begin_move(shard, from, to),
+            PlacementChange::CancelMove { shard } => self.cancel_move(shard),
+            PlacementChange::PutSkip(skip) => {
                 self.put_skip(skip);
                 Ok(())
             }
-            ChangeReplicaSet::RemoveSkip(skip) => {
+            PlacementChange::RemoveSkip(skip) => {
                 self.skipped_transactions.remove(&(skip.lane, skip.first_offset));
                 Ok(())
             }

@@ -8,12 +8,12 @@ use super::rows::SkippedTransaction;
 /// succeeds again or is rejected as stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Command {
-    pub changes: Vec<ChangeReplicaSet>,
+    pub changes: Vec<PlacementChange>,
 }
 
 /// A change to a region's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ChangeReplicaSet {
+pub enum PlacementChange {
     /// Bootstraps the region. Valid only as the first change.
     Bootstrap(Bootstrap),
     /// Adds a node, or updates a known node's addresses.

@@ -5,7 +5,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::placement_change::Change as Wire;
 use uuid::Uuid;
 
-use super::command::{Bootstrap, ChangeReplicaSet, Command, JoinRequest};
+use super::command::{Bootstrap, Command, JoinRequest, PlacementChange};
 use super::reply::{PlacementError, PlacementErrorCode, Reply, malformed};
 
 pub(super) fn parse_uuid(field: &str, text: &str) -> Result<Uuid, PlacementError> {
@@ -38,59 +38,59 @@ impl From<&Command> for v1::PlacementCommand {
     }
 }
 
-impl From<&ChangeReplicaSet> for v1::PlacementChange {
-    fn from(change: &ChangeReplicaSet) -> Self {
+impl From<&PlacementChange> for v1::PlacementChange {
+    fn from(change: &PlacementChange) -> Self {
         let change = match change {
-            ChangeReplicaSet::Bootstrap(bootstrap) => Wire::Found(bootstrap.into()),
-            ChangeReplicaSet::JoinNode(join) => Wire::Join(join.into()),
-            ChangeReplicaSet::Drain { node } => Wire::Drain(v1::PlacementDrain { node: node.0 }),
-            ChangeReplicaSet::Undrain { node } => Wire::Undrain(v1::PlacementUndrain { node: node.0 }),
-            ChangeReplicaSet::RemoveNode { node } => Wire::Remove(v1::PlacementRemove { node: node.0 }),
-            ChangeReplicaSet::SetReplication { replicas } => {
+            PlacementChange::Bootstrap(bootstrap) => Wire::Found(bootstrap.into()),
+            PlacementChange::JoinNode(join) => Wire::Join(join.into()),
+            PlacementChange::Drain { node } => Wire::Drain(v1::PlacementDrain { node: node.0 }),
+            PlacementChange::Undrain { node } => Wire::Undrain(v1::PlacementUndrain { node: node.0 }),
+            PlacementChange::RemoveNode { node } => Wire::Remove(v1::PlacementRemove { node: node.0 }),
+            PlacementChange::SetReplication { replicas } => {
                 Wire::SetReplication(v1::PlacementSetReplication { replicas: u32::from(*replicas) })
             }
-            ChangeReplicaSet::CreateShard { shard, members } => Wire::Create(v1::PlacementCreate {
+            PlacementChange::CreateShard { shard, members } => Wire::Create(v1::PlacementCreate {
                 shard: Some((*shard).into()),
                 members: nodes_to_wire(members),
             }),
-            ChangeReplicaSet::BeginEpoch { shard, epoch } => {
+            PlacementChange::BeginEpoch { shard, epoch } => {
                 Wire::Begin(v1::PlacementBegin { shard: Some((*shard).into()), epoch: epoch.0 })
             }
-            ChangeReplicaSet::Elect { shard, epoch, node, boot } => Wire::Elect(v1::PlacementElect {
+            PlacementChange::Elect { shard, epoch, node, boot } => Wire::Elect(v1::PlacementElect {
                 shard: Some((*shard).into()),
                 epoch: epoch.0,
                 node: node.0,
                 boot: boot.0,
             }),
-            ChangeReplicaSet::SetLearner { shard, version, node } => Wire::Learner(v1::PlacementLearner {
+            PlacementChange::SetLearner { shard, version, node } => Wire::Learner(v1::PlacementLearner {
                 shard: Some((*shard).into()),
                 version: version.0,
                 node: node.map(|node| node.0),
             }),
-            ChangeReplicaSet::ChangeReplicaSet { shard, version, members } => {
+            PlacementChange::ChangeReplicaSet { shard, version, members } => {
                 Wire::ChangeSet(v1::PlacementChangeSet {
                     shard: Some((*shard).into()),
                     version: version.0,
                     members: nodes_to_wire(members),
                 })
             }
-            ChangeReplicaSet::FinishSetChange { shard, epoch } => {
+            PlacementChange::FinishSetChange { shard, epoch } => {
                 Wire::Settle(v1::PlacementSettle { shard: Some((*shard).into()), epoch: epoch.0 })
             }
-            ChangeReplicaSet::Move { shard, from, to } => {
+            PlacementChange::Move { shard, from, to } => {
                 Wire::Move(v1::PlacementMove { shard: Some((*shard).into()), from: from.0, to: to.0 })
             }
-            ChangeReplicaSet::CancelMove { shard } => {
+            PlacementChange::CancelMove { shard } => {
                 Wire::CancelMove(v1::PlacementCancelMove { shard: Some((*shard).into()) })
             }
-            ChangeReplicaSet::PutSkip(skip) => Wire::PutSkip(skip.into()),
-            ChangeReplicaSet::RemoveSkip(skip) => Wire::ForgetSkip(skip.into()),
+            PlacementChange::PutSkip(skip) => Wire::PutSkip(skip.into()),
+            PlacementChange::RemoveSkip(skip) => Wire::ForgetSkip(skip.into()),
         };
         Self { change: Some(change) }
     }
 }
 
-impl TryFrom<v1::PlacementChange> for ChangeReplicaSet {
+impl TryFrom<v1::PlacementChange> for PlacementChange {
     type Error = PlacementError;
 
     fn try_from(wire: v1::PlacementChange) -> Result<Self, PlacementError> {
@@ -126,9 +126,10 @@ impl TryFrom<v1::PlacementChange> for ChangeReplicaSet {
                 version: SetVersion(change.version),
                 members: nodes_from_wire(change.members),
             },
-            Wire::Settle(settle) => {
-                Self::FinishSetChange { shard: shard_from_wire_ref(settle.shard)?, epoch: LeaderEpoch(settle.epoch) }
-            }
+            Wire::Settle(settle) => Self::FinishSetChange {
+                shard: shard_from_wire_ref(settle.shard)?,
+                epoch: LeaderEpoch(settle.epoch),
+            },
             Wire::Move(move_request) => Self::Move {
                 shard: shard_from_wire_ref(move_request.shard)?,
                 from: NodeId(move_request.from),

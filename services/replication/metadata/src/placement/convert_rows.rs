@@ -6,7 +6,7 @@ use meridian_wire::v1::placement_node::State as WireState;
 
 use super::convert::{nodes_from_wire, nodes_to_wire, parse_uuid, shard_from_wire_ref};
 use super::reply::{PlacementError, malformed};
-use super::rows::{ElectedLeader, ReplicaMove, NodeRow, NodeState, ShardRow};
+use super::rows::{ElectedLeader, NodeRow, NodeState, ReplicaMove, ShardRow};
 
 pub(super) fn node_to_wire(id: NodeId, row: &NodeRow) -> v1::PlacementNode {
     let state = match row.state {
@@ -56,7 +56,10 @@ pub(super) fn shard_to_wire(id: ShardId, row: &ShardRow) -> v1::PlacementShard {
             node: elected.node.0,
             boot: elected.boot.0,
         }),
-        moving: row.pending_move.map(|requested_move| v1::PlacementMoving { from: requested_move.from.0, to: requested_move.to.0 }),
+        moving: row.pending_move.map(|requested_move| v1::PlacementMoving {
+            from: requested_move.from.0,
+            to: requested_move.to.0,
+        }),
     }
 }
 
@@ -87,7 +90,10 @@ pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, Shar
             node: NodeId(elected.node),
             boot: Boot(elected.boot),
         }),
-        pending_move: wire.moving.map(|requested_move| ReplicaMove { from: NodeId(requested_move.from), to: NodeId(requested_move.to) }),
+        pending_move: wire.moving.map(|requested_move| ReplicaMove {
+            from: NodeId(requested_move.from),
+            to: NodeId(requested_move.to),
+        }),
     };
     Ok((id, row))
 }

@@ -5,7 +5,7 @@ use meridian_types::{ClusterUuid, DiskUuid, NodeId};
 use meridian_wire::v1;
 use prost::Message as _;
 
-use super::command::{ChangeReplicaSet, Command};
+use super::command::{Command, PlacementChange};
 use super::convert::{reply_from_wire, reply_to_wire};
 use super::reply::Reply;
 use super::state::Placement;
@@ -50,7 +50,7 @@ impl StateMachine for Placement {
         let reply: Reply = decode_command(command)?
             .changes
             .into_iter()
-            .map(|change| ChangeReplicaSet::try_from(change).and_then(|change| self.apply_change(change)))
+            .map(|change| PlacementChange::try_from(change).and_then(|change| self.apply_change(change)))
             .collect();
         Ok(reply_to_wire(&reply).encode_to_vec().into())
     }

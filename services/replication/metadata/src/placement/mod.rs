@@ -19,8 +19,10 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use command::{Bootstrap, ChangeReplicaSet, Command, JoinRequest};
+pub use command::{Bootstrap, Command, JoinRequest, PlacementChange};
 pub use machine::reply_from_bytes;
 pub use reply::{Outcome, PlacementError, PlacementErrorCode, Reply};
-pub use rows::{ElectedLeader, ReplicaMove, NodeRow, NodeState, RegionInfo, ShardRow, SkippedTransaction, majority_size};
+pub use rows::{
+    ElectedLeader, NodeRow, NodeState, RegionInfo, ReplicaMove, ShardRow, SkippedTransaction, majority_size,
+};
 pub use state::Placement;

@@ -65,7 +65,9 @@ impl Placement {
                 ),
             ));
         }
-        if let Some((other_node, _)) = self.nodes().find(|(id, row)| row.disk == join.disk && *id != join.node) {
+        if let Some((other_node, _)) =
+            self.nodes().find(|(id, row)| row.disk == join.disk && *id != join.node)
+        {
             return Err(reject(
                 Code::UsedDisk,
                 format!("disk {} belongs to node {other_node}; start the node with that id", join.disk),
@@ -97,7 +99,8 @@ impl Placement {
             self.nodes().filter(|(id, row)| *id != node && row.state == NodeState::Active).count();
         let replication = self.replication_factor();
         let hosted_shards = || self.shards.iter().filter(|(_, row)| row.members.contains(&node));
-        let unmovable_shards = hosted_shards().filter(|(_, row)| row.members.len().min(replication) > other_active_count);
+        let unmovable_shards =
+            hosted_shards().filter(|(_, row)| row.members.len().min(replication) > other_active_count);
         if let Some((shard, row)) = unmovable_shards.min_by_key(|(_, row)| row.members.len()) {
             return Err(if row.members.len() == 1 {
                 reject(

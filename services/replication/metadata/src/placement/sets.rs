@@ -4,7 +4,7 @@ use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
 use super::apply::node_not_found;
 use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed, reject};
-use super::rows::{ReplicaMove, NodeState, ShardRow};
+use super::rows::{NodeState, ReplicaMove, ShardRow};
 use super::state::Placement;
 
 impl Placement {

@@ -89,7 +89,9 @@ impl Placement {
             skipped_transactions: state
                 .skips
                 .into_iter()
-                .map(|wire| SkippedTransaction::try_from(wire).map(|skip| ((skip.lane, skip.first_offset), skip)))
+                .map(|wire| {
+                    SkippedTransaction::try_from(wire).map(|skip| ((skip.lane, skip.first_offset), skip))
+                })
                 .collect::<Result<_, _>>()
                 .map_err(to_unsupported)?,
         })

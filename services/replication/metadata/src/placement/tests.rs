@@ -21,9 +21,9 @@ fn join_request(node: u32) -> JoinRequest {
     }
 }
 
-fn bootstrap(nodes: &[u32], replication_factor: u8) -> ChangeReplicaSet {
+fn bootstrap(nodes: &[u32], replication_factor: u8) -> PlacementChange {
     let nodes = nodes.iter().map(|node| join_request(*node)).collect();
-    ChangeReplicaSet::Bootstrap(Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor, nodes })
+    PlacementChange::Bootstrap(Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor, nodes })
 }
 
 fn shard(no: u16) -> ShardId {
@@ -34,40 +34,49 @@ fn node_ids(nodes: &[u32]) -> Vec<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-fn create_shard(no: u16, members: &[u32]) -> ChangeReplicaSet {
-    ChangeReplicaSet::CreateShard { shard: shard(no), members: node_ids(members) }
+fn create_shard(no: u16, members: &[u32]) -> PlacementChange {
+    PlacementChange::CreateShard { shard: shard(no), members: node_ids(members) }
 }
 
-fn begin_epoch(epoch: u32) -> ChangeReplicaSet {
-    ChangeReplicaSet::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(epoch) }
+fn begin_epoch(epoch: u32) -> PlacementChange {
+    PlacementChange::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(epoch) }
 }
 
-fn elect(epoch: u32, node: u32, boot: u64) -> ChangeReplicaSet {
-    ChangeReplicaSet::Elect { shard: shard(0), epoch: LeaderEpoch(epoch), node: NodeId(node), boot: Boot(boot) }
+fn elect(epoch: u32, node: u32, boot: u64) -> PlacementChange {
+    PlacementChange::Elect {
+        shard: shard(0),
+        epoch: LeaderEpoch(epoch),
+        node: NodeId(node),
+        boot: Boot(boot),
+    }
 }
 
-fn set_learner(version: u32, node: Option<u32>) -> ChangeReplicaSet {
-    ChangeReplicaSet::SetLearner { shard: shard(0), version: SetVersion(version), node: node.map(NodeId) }
+fn set_learner(version: u32, node: Option<u32>) -> PlacementChange {
+    PlacementChange::SetLearner { shard: shard(0), version: SetVersion(version), node: node.map(NodeId) }
 }
 
-fn change_members(version: u32, members: &[u32]) -> ChangeReplicaSet {
-    ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version: SetVersion(version), members: node_ids(members) }
+fn change_members(version: u32, members: &[u32]) -> PlacementChange {
+    PlacementChange::ChangeReplicaSet {
+        shard: shard(0),
+        version: SetVersion(version),
+        members: node_ids(members),
+    }
 }
 
-fn finish_set_change(epoch: u32) -> ChangeReplicaSet {
-    ChangeReplicaSet::FinishSetChange { shard: shard(0), epoch: LeaderEpoch(epoch) }
+fn finish_set_change(epoch: u32) -> PlacementChange {
+    PlacementChange::FinishSetChange { shard: shard(0), epoch: LeaderEpoch(epoch) }
 }
 
-fn move_replica(from: u32, to: u32) -> ChangeReplicaSet {
-    ChangeReplicaSet::Move { shard: shard(0), from: NodeId(from), to: NodeId(to) }
+fn move_replica(from: u32, to: u32) -> PlacementChange {
+    PlacementChange::Move { shard: shard(0), from: NodeId(from), to: NodeId(to) }
 }
 
-fn drain(node: u32) -> ChangeReplicaSet {
-    ChangeReplicaSet::Drain { node: NodeId(node) }
+fn drain(node: u32) -> PlacementChange {
+    PlacementChange::Drain { node: NodeId(node) }
 }
 
-fn remove_node(node: u32) -> ChangeReplicaSet {
-    ChangeReplicaSet::RemoveNode { node: NodeId(node) }
+fn remove_node(node: u32) -> PlacementChange {
+    PlacementChange::RemoveNode { node: NodeId(node) }
 }
 
 /// Returns nodes 1 to 4 with replication factor 3, and shard 0 on nodes 1 to 3.
@@ -80,7 +89,7 @@ fn placement_with_shard() -> Placement {
 }
 
 #[track_caller]
-fn assert_rejected(state: &mut Placement, change: ChangeReplicaSet) -> PlacementErrorCode {
+fn assert_rejected(state: &mut Placement, change: PlacementChange) -> PlacementErrorCode {
     let state_before = state.clone();
     let error = state.apply_change(change).expect_err("should be refused");
     assert_eq!(&state_before, state, "a refusal changes nothing");
@@ -95,7 +104,10 @@ fn shard_row(state: &Placement) -> ShardRow {
 #[test]
 fn bootstrap_must_be_first_and_only_once() {
     let mut state = Placement::default();
-    assert_eq!(assert_rejected(&mut state, ChangeReplicaSet::JoinNode(join_request(1))), PlacementErrorCode::NotFounded);
+    assert_eq!(
+        assert_rejected(&mut state, PlacementChange::JoinNode(join_request(1))),
+        PlacementErrorCode::NotFounded
+    );
     assert_eq!(assert_rejected(&mut state, bootstrap(&[1, 1], 3)), PlacementErrorCode::Malformed);
     assert_eq!(assert_rejected(&mut state, bootstrap(&[1], 0)), PlacementErrorCode::Malformed);
     state.apply_change(bootstrap(&[1], 3)).unwrap();
@@ -108,27 +120,39 @@ fn bootstrap_must_be_first_and_only_once() {
 fn node_id_is_permanently_bound_to_disk() {
     let mut state = placement_with_shard();
     let readdressed_join = JoinRequest { peer_address: "10.0.0.9:1".into(), ..join_request(4) };
-    state.apply_change(ChangeReplicaSet::JoinNode(readdressed_join.clone())).unwrap();
+    state.apply_change(PlacementChange::JoinNode(readdressed_join.clone())).unwrap();
     assert_eq!(state.node(NodeId(4)).unwrap().peer_address, readdressed_join.peer_address);
     assert_eq!(
-        assert_rejected(&mut state, ChangeReplicaSet::JoinNode(JoinRequest { disk: disk_uuid(9), ..join_request(4) })),
+        assert_rejected(
+            &mut state,
+            PlacementChange::JoinNode(JoinRequest { disk: disk_uuid(9), ..join_request(4) })
+        ),
         PlacementErrorCode::UsedId
     );
     assert_eq!(
-        assert_rejected(&mut state, ChangeReplicaSet::JoinNode(JoinRequest { disk: disk_uuid(1), ..join_request(5) })),
+        assert_rejected(
+            &mut state,
+            PlacementChange::JoinNode(JoinRequest { disk: disk_uuid(1), ..join_request(5) })
+        ),
         PlacementErrorCode::UsedDisk
     );
     state.apply_change(drain(4)).unwrap();
-    state.apply_change(ChangeReplicaSet::JoinNode(join_request(4))).unwrap();
+    state.apply_change(PlacementChange::JoinNode(join_request(4))).unwrap();
     assert!(!state.is_active(NodeId(4)), "a restart does not end a drain");
     state.apply_change(remove_node(4)).unwrap();
     state.apply_change(remove_node(4)).unwrap();
     assert_eq!(
-        assert_rejected(&mut state, ChangeReplicaSet::JoinNode(JoinRequest { disk: disk_uuid(9), ..join_request(4) })),
+        assert_rejected(
+            &mut state,
+            PlacementChange::JoinNode(JoinRequest { disk: disk_uuid(9), ..join_request(4) })
+        ),
         PlacementErrorCode::UsedId
     );
     assert_eq!(
-        assert_rejected(&mut state, ChangeReplicaSet::JoinNode(JoinRequest { disk: disk_uuid(4), ..join_request(5) })),
+        assert_rejected(
+            &mut state,
+            PlacementChange::JoinNode(JoinRequest { disk: disk_uuid(4), ..join_request(5) })
+        ),
         PlacementErrorCode::UsedDisk
     );
 }
@@ -139,7 +163,7 @@ fn drain_needs_enough_other_active_nodes() {
     state.apply_change(drain(4)).unwrap();
     state.apply_change(drain(4)).unwrap();
     assert_eq!(assert_rejected(&mut state, drain(1)), PlacementErrorCode::NoRoom);
-    state.apply_change(ChangeReplicaSet::Undrain { node: NodeId(4) }).unwrap();
+    state.apply_change(PlacementChange::Undrain { node: NodeId(4) }).unwrap();
     state.apply_change(drain(1)).unwrap();
 
     let mut single_node = Placement::default();
@@ -181,7 +205,7 @@ fn creates_shard_once_with_known_members() {
     assert_eq!(assert_rejected(&mut state, create_shard(1, &[1, 1])), PlacementErrorCode::BadSet);
     assert_eq!(assert_rejected(&mut state, create_shard(1, &[1, 2, 3, 4])), PlacementErrorCode::BadSet);
     assert_eq!(
-        assert_rejected(&mut state, ChangeReplicaSet::BeginEpoch { shard: shard(5), epoch: LeaderEpoch(1) }),
+        assert_rejected(&mut state, PlacementChange::BeginEpoch { shard: shard(5), epoch: LeaderEpoch(1) }),
         PlacementErrorCode::ShardNotFound
     );
 }
@@ -233,7 +257,11 @@ fn set_changes_by_one_node_and_starts_new_epoch() {
         PlacementErrorCode::Busy,
         "not settled"
     );
-    assert_eq!(assert_rejected(&mut state, finish_set_change(6)), PlacementErrorCode::StaleEpoch, "nobody leads");
+    assert_eq!(
+        assert_rejected(&mut state, finish_set_change(6)),
+        PlacementErrorCode::StaleEpoch,
+        "nobody leads"
+    );
     state.apply_change(elect(6, 4, 1)).unwrap();
     assert_eq!(
         assert_rejected(&mut state, change_members(2, &[1, 2, 3])),
@@ -258,7 +286,10 @@ fn reverts_leaderless_change_and_keeps_both_sets() {
         (updated_row.version, updated_row.latest_epoch, updated_row.set_change_epoch),
         (SetVersion(3), LeaderEpoch(7), LeaderEpoch(7))
     );
-    assert_eq!((updated_row.members, updated_row.previous_members), (node_ids(&[1, 2, 3]), Some(node_ids(&[1, 2]))));
+    assert_eq!(
+        (updated_row.members, updated_row.previous_members),
+        (node_ids(&[1, 2, 3]), Some(node_ids(&[1, 2])))
+    );
     state.apply_change(elect(7, 3, 1)).unwrap();
     state.apply_change(finish_set_change(7)).unwrap();
     assert_eq!(shard_row(&state).previous_members, None);
@@ -277,14 +308,14 @@ fn rejects_draining_node_as_learner_or_member() {
 #[test]
 fn rejects_concurrent_moves_of_shard() {
     let mut state = placement_with_shard();
-    state.apply_change(ChangeReplicaSet::JoinNode(join_request(5))).unwrap();
+    state.apply_change(PlacementChange::JoinNode(join_request(5))).unwrap();
     assert_eq!(assert_rejected(&mut state, move_replica(4, 5)), PlacementErrorCode::NotMember);
     assert_eq!(assert_rejected(&mut state, move_replica(1, 2)), PlacementErrorCode::AlreadyMember);
     assert_eq!(assert_rejected(&mut state, move_replica(1, 9)), PlacementErrorCode::NodeNotFound);
     state.apply_change(move_replica(1, 4)).unwrap();
     state.apply_change(move_replica(1, 4)).unwrap();
     assert_eq!(assert_rejected(&mut state, move_replica(2, 5)), PlacementErrorCode::Busy);
-    state.apply_change(ChangeReplicaSet::CancelMove { shard: shard(0) }).unwrap();
+    state.apply_change(PlacementChange::CancelMove { shard: shard(0) }).unwrap();
     state.apply_change(move_replica(2, 5)).unwrap();
     state.apply_change(change_members(1, &[1, 3])).unwrap();
     assert_eq!(shard_row(&state).pending_move, None, "what it was to leave, it left");
@@ -301,7 +332,8 @@ fn rejects_epoch_overflow() {
 #[test]
 fn applies_batch_changes_independently() {
     let mut state = placement_with_shard();
-    let reply = state.apply(Command { changes: vec![begin_epoch(1), begin_epoch(1), elect(1, 9, 1), elect(1, 2, 1)] });
+    let reply = state
+        .apply(Command { changes: vec![begin_epoch(1), begin_epoch(1), elect(1, 9, 1), elect(1, 2, 1)] });
     let codes: Vec<_> = reply.iter().map(|outcome| outcome.as_ref().err().map(|e| e.code)).collect();
     assert_eq!(
         codes,
@@ -325,28 +357,28 @@ fn unknown_changes_and_snapshots_are_unsupported() {
     assert!(Placement::restore(&wire_state.encode_to_vec()).is_err());
 }
 
-fn any_change() -> impl Strategy<Value = ChangeReplicaSet> {
+fn any_change() -> impl Strategy<Value = PlacementChange> {
     let node = || (0u32..7).prop_map(NodeId);
     let id = || (0u16..3).prop_map(shard);
     let epoch = || (0u32..9).prop_map(LeaderEpoch);
     let version = || (0u32..6).prop_map(SetVersion);
     let set = || proptest::collection::vec((1u32..7).prop_map(NodeId), 0..5);
     prop_oneof![
-        2 => (0u32..7, 0u32..7).prop_map(|(id, d)| ChangeReplicaSet::JoinNode(JoinRequest { disk: disk_uuid(d), ..join_request(id) })),
-        1 => node().prop_map(|node| ChangeReplicaSet::Drain { node }),
-        1 => node().prop_map(|node| ChangeReplicaSet::Undrain { node }),
-        1 => node().prop_map(|node| ChangeReplicaSet::RemoveNode { node }),
-        2 => (id(), set()).prop_map(|(shard, members)| ChangeReplicaSet::CreateShard { shard, members }),
-        4 => (id(), epoch()).prop_map(|(shard, epoch)| ChangeReplicaSet::BeginEpoch { shard, epoch }),
+        2 => (0u32..7, 0u32..7).prop_map(|(id, d)| PlacementChange::JoinNode(JoinRequest { disk: disk_uuid(d), ..join_request(id) })),
+        1 => node().prop_map(|node| PlacementChange::Drain { node }),
+        1 => node().prop_map(|node| PlacementChange::Undrain { node }),
+        1 => node().prop_map(|node| PlacementChange::RemoveNode { node }),
+        2 => (id(), set()).prop_map(|(shard, members)| PlacementChange::CreateShard { shard, members }),
+        4 => (id(), epoch()).prop_map(|(shard, epoch)| PlacementChange::BeginEpoch { shard, epoch }),
         6 => (id(), epoch(), node(), 1u64..3)
-            .prop_map(|(shard, epoch, node, boot)| ChangeReplicaSet::Elect { shard, epoch, node, boot: Boot(boot) }),
+            .prop_map(|(shard, epoch, node, boot)| PlacementChange::Elect { shard, epoch, node, boot: Boot(boot) }),
         6 => (id(), version(), proptest::option::of(node()))
-            .prop_map(|(shard, version, node)| ChangeReplicaSet::SetLearner { shard, version, node }),
-        8 => (id(), version(), set()).prop_map(|(shard, version, members)| ChangeReplicaSet::ChangeReplicaSet { shard, version, members }),
-        4 => (id(), epoch()).prop_map(|(shard, epoch)| ChangeReplicaSet::FinishSetChange { shard, epoch }),
-        2 => (id(), node(), node()).prop_map(|(shard, from, to)| ChangeReplicaSet::Move { shard, from, to }),
-        1 => id().prop_map(|shard| ChangeReplicaSet::CancelMove { shard }),
-        1 => (0u8..6).prop_map(|replicas| ChangeReplicaSet::SetReplication { replicas }),
+            .prop_map(|(shard, version, node)| PlacementChange::SetLearner { shard, version, node }),
+        8 => (id(), version(), set()).prop_map(|(shard, version, members)| PlacementChange::ChangeReplicaSet { shard, version, members }),
+        4 => (id(), epoch()).prop_map(|(shard, epoch)| PlacementChange::FinishSetChange { shard, epoch }),
+        2 => (id(), node(), node()).prop_map(|(shard, from, to)| PlacementChange::Move { shard, from, to }),
+        1 => id().prop_map(|shard| PlacementChange::CancelMove { shard }),
+        1 => (0u8..6).prop_map(|replicas| PlacementChange::SetReplication { replicas }),
         1 => Just(bootstrap(&[1, 2], 3)),
     ]
 }
@@ -398,12 +430,18 @@ proptest! {
 fn rejects_nil_uuid_and_node_zero() {
     let mut state = placement_with_shard();
     let nil_disk = JoinRequest { disk: DiskUuid(Uuid::nil()), ..join_request(5) };
-    assert_eq!(assert_rejected(&mut state, ChangeReplicaSet::JoinNode(nil_disk)), PlacementErrorCode::Malformed);
     assert_eq!(
-        assert_rejected(&mut state, ChangeReplicaSet::JoinNode(JoinRequest { node: NodeId(0), ..join_request(5) })),
+        assert_rejected(&mut state, PlacementChange::JoinNode(nil_disk)),
         PlacementErrorCode::Malformed
     );
-    let nil_cluster = ChangeReplicaSet::Bootstrap(Bootstrap {
+    assert_eq!(
+        assert_rejected(
+            &mut state,
+            PlacementChange::JoinNode(JoinRequest { node: NodeId(0), ..join_request(5) })
+        ),
+        PlacementErrorCode::Malformed
+    );
+    let nil_cluster = PlacementChange::Bootstrap(Bootstrap {
         cluster: ClusterUuid(Uuid::nil()),
         region: RegionId(1),
         replication_factor: 3,
@@ -417,14 +455,15 @@ fn replication_factor_is_bounded_by_active_nodes() {
     let mut state = Placement::default();
     state.apply_change(bootstrap(&[1, 2, 3, 4, 5], 3)).unwrap();
     for replicas in [5, 5, 3, 1] {
-        state.apply_change(ChangeReplicaSet::SetReplication { replicas }).unwrap();
+        state.apply_change(PlacementChange::SetReplication { replicas }).unwrap();
         assert_eq!(state.replication_factor(), usize::from(replicas));
     }
     let state_before = state.clone();
-    let error_code =
-        |replicas| state_before.clone().apply_change(ChangeReplicaSet::SetReplication { replicas }).unwrap_err().code;
+    let error_code = |replicas| {
+        state_before.clone().apply_change(PlacementChange::SetReplication { replicas }).unwrap_err().code
+    };
     assert_eq!((error_code(0), error_code(6)), (PlacementErrorCode::Malformed, PlacementErrorCode::NoRoom));
-    state.apply_change(ChangeReplicaSet::SetReplication { replicas: 6 }).unwrap_err();
+    state.apply_change(PlacementChange::SetReplication { replicas: 6 }).unwrap_err();
     assert_eq!(state, state_before, "a refusal changes nothing");
 }
 
@@ -441,15 +480,16 @@ fn skipped_transaction_record_only_advances_and_survives_snapshot() {
         skipped_at: Timestamp(1),
         committed_at: None,
     };
-    let later_skip = SkippedTransaction { lane_end_offset: Offset(12), committed_at: Some(Timestamp(5)), ..skip };
+    let later_skip =
+        SkippedTransaction { lane_end_offset: Offset(12), committed_at: Some(Timestamp(5)), ..skip };
     let mut state = placement_with_shard();
-    let changes = [skip, later_skip, skip].map(ChangeReplicaSet::PutSkip).to_vec();
+    let changes = [skip, later_skip, skip].map(PlacementChange::PutSkip).to_vec();
     StateMachine::apply(&mut state, &Command { changes }.to_bytes()).unwrap();
     let mut state = Placement::from_bytes(&state.to_bytes()).unwrap();
     assert_eq!(state.skips().collect::<Vec<_>>(), [&later_skip]);
     assert_eq!(state.skipped_before(lane), Offset(12));
     assert_eq!(state.skipped_before(Lane { partition: Partition(1), ..lane }), Offset::ZERO);
-    StateMachine::apply(&mut state, &Command { changes: vec![ChangeReplicaSet::RemoveSkip(skip)] }.to_bytes())
+    StateMachine::apply(&mut state, &Command { changes: vec![PlacementChange::RemoveSkip(skip)] }.to_bytes())
         .unwrap();
     let state = Placement::from_bytes(&state.to_bytes()).unwrap();
     assert_eq!(state, Placement { has_skipped_transactions: true, ..placement_with_shard() });

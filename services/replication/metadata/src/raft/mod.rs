@@ -8,8 +8,8 @@ use bytes::Bytes;
 use openraft::BasicNode;
 
 pub(crate) use convert::{
-    InvalidMessageError, entry_from_wire, entry_to_wire, log_id_from_wire, log_id_to_wire, snapshot_meta_from_wire,
-    snapshot_meta_to_wire, vote_from_wire, vote_to_wire,
+    InvalidMessageError, entry_from_wire, entry_to_wire, log_id_from_wire, log_id_to_wire,
+    snapshot_meta_from_wire, snapshot_meta_to_wire, vote_from_wire, vote_to_wire,
 };
 
 /// An encoded state machine command, as stored in the log.

@@ -8,16 +8,16 @@ use meridian_types::{NodeId, Seq, ShardId, counted};
 use crate::catalog::Catalog;
 use crate::members::{LeaderView, MemberState};
 use crate::placement::{
-    ChangeReplicaSet, JoinRequest, NodeState, Outcome, Placement, PlacementError, PlacementErrorCode,
+    JoinRequest, NodeState, Outcome, Placement, PlacementChange, PlacementError, PlacementErrorCode,
 };
 
 /// The changes needed for the catalog and a placement to agree on nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeChanges {
     /// Placement changes for nodes that join or whose addresses changed.
-    pub joins: Vec<ChangeReplicaSet>,
+    pub joins: Vec<PlacementChange>,
     /// Placement changes that drain replaced nodes and remove them once they are empty.
-    pub removal_steps: Vec<ChangeReplicaSet>,
+    pub removal_steps: Vec<PlacementChange>,
     /// Nodes that placement has permanently removed but the catalog still lists.
     pub removed_from_placement: Vec<NodeId>,
 }
@@ -39,7 +39,7 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
             }
         };
         if needs_join {
-            changes.joins.push(ChangeReplicaSet::JoinNode(JoinRequest {
+            changes.joins.push(PlacementChange::JoinNode(JoinRequest {
                 node: node.id,
                 disk: node.disk,
                 peer_address: node.peer_address.clone(),
@@ -52,9 +52,10 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
     // Remove a replaced node that stores unplaced data only while it is unreachable, because removal abandons that
     // data.
     let is_reachable = |node| view.members.get(&node).is_some_and(|state| *state != MemberState::Unreachable);
-    let holders = || catalog.region(info.region).map(|region| region.past_shard_holders()).unwrap_or_default();
+    let holders =
+        || catalog.region(info.region).map(|region| region.past_shard_holders()).unwrap_or_default();
     changes.removal_steps.retain(|change| match *change {
-        ChangeReplicaSet::RemoveNode { node } if is_reachable(node) => {
+        PlacementChange::RemoveNode { node } if is_reachable(node) => {
             check_removal(&holders(), placement, node).is_ok()
         }
         _ => true,
@@ -98,12 +99,12 @@ fn replaced_nodes(catalog: &Catalog, placement: &Placement) -> impl Iterator<Ite
 }
 
 /// Returns the next change that takes `node` out of the region. `None` while its replicas are still moving.
-fn next_removal_step(placement: &Placement, node: NodeId) -> Option<ChangeReplicaSet> {
+fn next_removal_step(placement: &Placement, node: NodeId) -> Option<PlacementChange> {
     if placement.node(node)?.state != NodeState::Draining {
-        return Some(ChangeReplicaSet::Drain { node });
+        return Some(PlacementChange::Drain { node });
     }
     let is_used = placement.shards().any(|(_, row)| row.involves_node(node));
-    (!is_used).then_some(ChangeReplicaSet::RemoveNode { node })
+    (!is_used).then_some(PlacementChange::RemoveNode { node })
 }
 
 #[cfg(test)]
@@ -144,7 +145,7 @@ mod tests {
             replication_factor: 3,
             nodes: vec![join(&node_row(1, 1))],
         };
-        placement.apply_change(ChangeReplicaSet::Bootstrap(bootstrap)).unwrap();
+        placement.apply_change(PlacementChange::Bootstrap(bootstrap)).unwrap();
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
             NodeChanges::default(),
@@ -165,24 +166,27 @@ mod tests {
         let changes = required_node_changes(&catalog, &placement, &view);
         assert_eq!(
             changes,
-            NodeChanges { joins: vec![ChangeReplicaSet::JoinNode(join(&third_node))], ..NodeChanges::default() }
+            NodeChanges {
+                joins: vec![PlacementChange::JoinNode(join(&third_node))],
+                ..NodeChanges::default()
+            }
         );
         placement.apply_change(changes.joins[0].clone()).unwrap();
         assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
 
-        placement.apply_change(ChangeReplicaSet::Drain { node: NodeId(3) }).unwrap();
+        placement.apply_change(PlacementChange::Drain { node: NodeId(3) }).unwrap();
         third_node.client_address = "http://127.0.0.1:1".to_owned();
         apply(&mut catalog, catalog::Change::RegisterNode(third_node.clone()));
         let changes = required_node_changes(&catalog, &placement, &LeaderView::default());
         assert_eq!(
             changes.joins,
-            [ChangeReplicaSet::JoinNode(join(&third_node))],
+            [PlacementChange::JoinNode(join(&third_node))],
             "where it is counts, also while it is silent"
         );
         placement.apply_change(changes.joins[0].clone()).unwrap();
         assert_eq!(placement.node(NodeId(3)).unwrap().state, NodeState::Draining, "it drains all the same");
 
-        placement.apply_change(ChangeReplicaSet::RemoveNode { node: NodeId(3) }).unwrap();
+        placement.apply_change(PlacementChange::RemoveNode { node: NodeId(3) }).unwrap();
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
             NodeChanges { removed_from_placement: vec![NodeId(3)], ..NodeChanges::default() }
@@ -204,7 +208,7 @@ mod tests {
         let mut placement = Placement::default();
         let nodes = [node_row(1, 1), old_node].iter().map(join).collect();
         let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor: 1, nodes };
-        placement.apply_change(ChangeReplicaSet::Bootstrap(bootstrap)).unwrap();
+        placement.apply_change(PlacementChange::Bootstrap(bootstrap)).unwrap();
         apply(&mut catalog, catalog::Change::RegisterNode(new_node.clone()));
         let view = LeaderView {
             members: BTreeMap::from([(NodeId(4), MemberState::Lagging)]),
@@ -216,23 +220,27 @@ mod tests {
             "nothing is given up before the new node is there"
         );
 
-        placement.apply_change(ChangeReplicaSet::JoinNode(join(&new_node))).unwrap();
+        placement.apply_change(PlacementChange::JoinNode(join(&new_node))).unwrap();
         let changes = required_node_changes(&catalog, &placement, &view);
-        assert_eq!(changes.removal_steps, [ChangeReplicaSet::Drain { node: NodeId(3) }]);
+        assert_eq!(changes.removal_steps, [PlacementChange::Drain { node: NodeId(3) }]);
         placement.apply_change(changes.removal_steps[0].clone()).unwrap();
         let mut with_replica = placement.clone();
         let origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
         let shard = ShardId { origin, no: ShardNo(0) };
-        with_replica.apply_change(ChangeReplicaSet::Undrain { node: NodeId(3) }).unwrap();
-        with_replica.apply_change(ChangeReplicaSet::CreateShard { shard, members: vec![NodeId(3)] }).unwrap();
-        with_replica.apply_change(ChangeReplicaSet::Drain { node: NodeId(3) }).unwrap();
+        with_replica.apply_change(PlacementChange::Undrain { node: NodeId(3) }).unwrap();
+        with_replica.apply_change(PlacementChange::CreateShard { shard, members: vec![NodeId(3)] }).unwrap();
+        with_replica.apply_change(PlacementChange::Drain { node: NodeId(3) }).unwrap();
         assert_eq!(
             required_node_changes(&catalog, &with_replica, &view).removal_steps,
             [],
             "its replica is to move first"
         );
         let changes = required_node_changes(&catalog, &placement, &view);
-        assert_eq!(changes.removal_steps, [ChangeReplicaSet::RemoveNode { node: NodeId(3) }], "it holds nothing");
+        assert_eq!(
+            changes.removal_steps,
+            [PlacementChange::RemoveNode { node: NodeId(3) }],
+            "it holds nothing"
+        );
         placement.apply_change(changes.removal_steps[0].clone()).unwrap();
         let changes = required_node_changes(&catalog, &placement, &view);
         assert_eq!((changes.removal_steps, changes.removed_from_placement), (vec![], vec![NodeId(3)]));
@@ -271,8 +279,8 @@ mod tests {
         let mut placement = Placement::default();
         let nodes = [node_row(3, 1), node_row(4, 1)].iter().map(join).collect();
         let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor: 1, nodes };
-        placement.apply_change(ChangeReplicaSet::Bootstrap(bootstrap)).unwrap();
-        placement.apply_change(ChangeReplicaSet::Drain { node: NodeId(3) }).unwrap();
+        placement.apply_change(PlacementChange::Bootstrap(bootstrap)).unwrap();
+        placement.apply_change(PlacementChange::Drain { node: NodeId(3) }).unwrap();
         (catalog, placement)
     }
 
@@ -281,19 +289,19 @@ mod tests {
         let (catalog, mut placement) = restored_region();
         let holders = catalog.region(RegionId(1)).unwrap().past_shard_holders();
         let error = check_removal(&holders, &placement, NodeId(3)).unwrap_err();
-        assert!(error.message.contains("node 3 stores 1 shard from before"), "{error}");
+        assert!(error.message.contains("node 3 still stores 1 shard from before"), "{error}");
         assert_eq!(check_removal(&holders, &placement, NodeId(4)), Ok(()), "node 4 holds nothing");
 
         let mut after_removal = placement.clone();
-        after_removal.apply_change(ChangeReplicaSet::RemoveNode { node: NodeId(3) }).unwrap();
+        after_removal.apply_change(PlacementChange::RemoveNode { node: NodeId(3) }).unwrap();
         assert_eq!(check_removal(&holders, &after_removal, NodeId(3)), Ok(()), "a removal can be repeated");
 
         placement
-            .apply_change(ChangeReplicaSet::CreateShard { shard: PAST_SHARD, members: vec![NodeId(3)] })
+            .apply_change(PlacementChange::CreateShard { shard: PAST_SHARD, members: vec![NodeId(3)] })
             .unwrap();
         assert_eq!(check_removal(&holders, &placement, NodeId(3)), Ok(()));
         assert!(
-            placement.apply_change(ChangeReplicaSet::RemoveNode { node: NodeId(3) }).is_err(),
+            placement.apply_change(PlacementChange::RemoveNode { node: NodeId(3) }).is_err(),
             "now placement refuses it"
         );
     }
@@ -307,6 +315,6 @@ mod tests {
         };
         assert_eq!(leaves(MemberState::CaughtUp), []);
         assert_eq!(leaves(MemberState::Lagging), []);
-        assert_eq!(leaves(MemberState::Unreachable), [ChangeReplicaSet::RemoveNode { node: NodeId(3) }]);
+        assert_eq!(leaves(MemberState::Unreachable), [PlacementChange::RemoveNode { node: NodeId(3) }]);
     }
 }

@@ -25,7 +25,10 @@ pub fn required_restore(
     let is_leading =
         |node: NodeId| statuses.get(&node).is_none_or(|self_report| self_report.leader == Some(node));
     let has_leader = statuses.values().filter_map(|status| status.leader).any(is_leading);
-    if lost_nodes.is_empty() || has_leader || !statuses_with_voters.iter().all(|status| status.loses_quorum_without(&lost_nodes)) {
+    if lost_nodes.is_empty()
+        || has_leader
+        || !statuses_with_voters.iter().all(|status| status.loses_quorum_without(&lost_nodes))
+    {
         return None;
     }
     let voters = match statuses_with_voters.first() {
@@ -76,7 +79,8 @@ pub fn required_shard_restore(
         .into_iter()
         .filter(|id| unreachable.contains(id) && replaced_ids.contains(id))
         .collect();
-    let has_lost_majority = |set: &&Vec<NodeId>| 2 * set.iter().filter(|id| !lost_nodes.contains(id)).count() <= set.len();
+    let has_lost_majority =
+        |set: &&Vec<NodeId>| 2 * set.iter().filter(|id| !lost_nodes.contains(id)).count() <= set.len();
     // Ignore mirrored shards, which can be fetched again from their origin.
     let local_shards = placement.shards().filter(|(shard, _)| shard.origin.region == row.id);
     let mut sets =

@@ -45,7 +45,11 @@ fn leader_without_majority_does_not_block_restore() {
     let leader_confirmed = [with_leader(Some(12)), with_leader(Some(12)), QuorumStatus::default()];
     assert_eq!(restore_for(&catalog, &us, &leader_confirmed), None, "a majority responds to node 12");
     let replaced_leader_statuses = [with_leader(None), with_leader(Some(11)), QuorumStatus::default()];
-    assert_eq!(restore_for(&catalog, &us, &replaced_leader_statuses), None, "node 11 is running and may have a majority");
+    assert_eq!(
+        restore_for(&catalog, &us, &replaced_leader_statuses),
+        None,
+        "node 11 is running and may have a majority"
+    );
 }
 
 #[test]
@@ -89,8 +93,12 @@ fn restores_once_every_known_voter_set_lost_majority() {
     assert_eq!(restore_for(&catalog, &us, &stale_statuses), None);
     let with_live_leader = QuorumStatus { leader: Some(NodeId(11)), ..with_voters(&[1, 11, 12]) };
     assert_eq!(restore_for(&catalog, &us, &[with_live_leader]), None, "somebody leads: it is not lost");
-    let joint_status = QuorumStatus { voter_sets: vec![set(&[1, 11, 12]), set(&[1, 11, 12, 21, 22])], leader: None };
-    assert_eq!(restore_for(&catalog, &us, &[joint_status]).unwrap().voters, [NodeId(1), NodeId(11), NodeId(12)]);
+    let joint_status =
+        QuorumStatus { voter_sets: vec![set(&[1, 11, 12]), set(&[1, 11, 12, 21, 22])], leader: None };
+    assert_eq!(
+        restore_for(&catalog, &us, &[joint_status]).unwrap().voters,
+        [NodeId(1), NodeId(11), NodeId(12)]
+    );
 
     let holder_ids = |new_nodes: &[u32]| -> Vec<u32> {
         catalog.nodes_to_query(&restore, &set(new_nodes)).iter().map(|row| row.id.0).collect()
@@ -120,11 +128,15 @@ fn restores_if_only_a_shard_lost_majority() {
         catalog.apply(command_at(9, Change::RegisterNode(row))).unwrap();
         let join = JoinRequest { node: NodeId(id), disk, peer_address, client_address };
         match placement.region_info() {
-            Some(_) => placement.apply_change(placement::ChangeReplicaSet::JoinNode(join)).unwrap(),
+            Some(_) => placement.apply_change(placement::PlacementChange::JoinNode(join)).unwrap(),
             None => {
-                let bootstrap =
-                    Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor: 3, nodes: vec![join] };
-                placement.apply_change(placement::ChangeReplicaSet::Bootstrap(bootstrap)).unwrap();
+                let bootstrap = Bootstrap {
+                    cluster: CLUSTER,
+                    region: RegionId(1),
+                    replication_factor: 3,
+                    nodes: vec![join],
+                };
+                placement.apply_change(placement::PlacementChange::Bootstrap(bootstrap)).unwrap();
             }
         }
     };
@@ -136,10 +148,14 @@ fn restores_if_only_a_shard_lost_majority() {
     // A mirrored shard can be fetched again, whichever replicas are lost.
     let mirrored_shard = ShardId { origin: Origin::first(RegionId(2)), no: ShardNo(0) };
     let members = [13, 14, 15].map(NodeId).to_vec();
-    placement.apply_change(placement::ChangeReplicaSet::CreateShard { shard: mirrored_shard, members }).unwrap();
+    placement
+        .apply_change(placement::PlacementChange::CreateShard { shard: mirrored_shard, members })
+        .unwrap();
     for (no, members) in [(0, [11, 12, 13]), (1, [12, 13, 14])] {
         let members = members.map(NodeId).to_vec();
-        placement.apply_change(placement::ChangeReplicaSet::CreateShard { shard: shard(no), members }).unwrap();
+        placement
+            .apply_change(placement::PlacementChange::CreateShard { shard: shard(no), members })
+            .unwrap();
     }
     add_node(&mut catalog, &mut placement, 21, Some(11));
     assert_eq!(required_shard_restore(&catalog, &us, &placement, &set(&[11])), None, "placement empties it");

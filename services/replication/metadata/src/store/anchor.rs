@@ -208,7 +208,12 @@ fn encode_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
 
 fn decode_slot(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
     let read_u32 = |byte_offset: usize| {
-        u32::from_le_bytes([slot[byte_offset], slot[byte_offset + 1], slot[byte_offset + 2], slot[byte_offset + 3]])
+        u32::from_le_bytes([
+            slot[byte_offset],
+            slot[byte_offset + 1],
+            slot[byte_offset + 2],
+            slot[byte_offset + 3],
+        ])
     };
     let damaged = |reason: &str| StoreError::damaged(path, reason);
     let mut slot_without_crc = slot.to_vec();

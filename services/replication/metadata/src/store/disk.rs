@@ -175,7 +175,10 @@ impl GroupFiles {
 type KeyValue = (Box<[u8]>, Box<[u8]>);
 
 /// Iterates over the entry records from index `start`, in order.
-pub(super) fn entries_from(db: &DB, start: u64) -> impl Iterator<Item = Result<KeyValue, rocksdb::Error>> + '_ {
+pub(super) fn entries_from(
+    db: &DB,
+    start: u64,
+) -> impl Iterator<Item = Result<KeyValue, rocksdb::Error>> + '_ {
     let mut options = rocksdb::ReadOptions::default();
     options.set_iterate_range(entry_key(start).to_vec()..ENTRIES_END_KEY.to_vec());
     db.iterator_opt(rocksdb::IteratorMode::Start, options)

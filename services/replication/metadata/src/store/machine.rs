@@ -68,7 +68,8 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
             let mut last_applied_id = previous_version.last_applied_id;
             for (entry, responder) in batch {
                 // A stopped Raft instance may still deliver entries that its successor has already applied.
-                if last_applied_id.is_some_and(|last_applied_id| last_applied_id.index >= entry.log_id.index) {
+                if last_applied_id.is_some_and(|last_applied_id| last_applied_id.index >= entry.log_id.index)
+                {
                     continue;
                 }
                 let reply = apply_entry(&mut machine, &mut membership, &entry).map_err(io::Error::other)?;

@@ -81,9 +81,14 @@ impl<M: StateMachine> Store<M> {
         let recovered = read_store::<M>(dir, owner, anchor.state())?;
         // Reopen the log for writing, because it may so far exist only in the page cache. Opening RocksDB flushes it
         // to a table and writes a new manifest.
-        let db = DB::open(&db_options(false), GroupFiles::log_dir(dir)).map_err(|e| rocksdb_error(dir, &e))?;
+        let db =
+            DB::open(&db_options(false), GroupFiles::log_dir(dir)).map_err(|e| rocksdb_error(dir, &e))?;
         anchor.rewrite_slots()?;
-        let writer = WriterState { anchor, last_log_id: recovered.last_log_id, last_purged_id: recovered.last_purged_id };
+        let writer = WriterState {
+            anchor,
+            last_log_id: recovered.last_log_id,
+            last_purged_id: recovered.last_purged_id,
+        };
         Ok(Self {
             disk: Arc::new(GroupFiles::new(dir.to_owned(), db, writer)),
             published_state: Arc::new(PublishedState::new(recovered.version)),
@@ -205,7 +210,11 @@ impl<M> RecoveredState<M> {
 }
 
 /// Reads the whole Raft log, checks it against the anchor file, and applies the committed entries.
-fn replay_log<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Result<RecoveredState<M>, StoreError> {
+fn replay_log<M: StateMachine>(
+    dir: &Path,
+    db: &DB,
+    anchor: &RaftAnchor,
+) -> Result<RecoveredState<M>, StoreError> {
     let log_dir = GroupFiles::log_dir(dir);
     let damaged = |detail: String| StoreError::damaged(&log_dir, detail);
     if let Some(vote) = &anchor.vote {
@@ -219,7 +228,9 @@ fn replay_log<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Resu
         None => None,
     };
     if last_purged_id > snapshot_id {
-        return Err(damaged(format!("it starts after {last_purged_id:?}, but the snapshot ends at {snapshot_id:?}")));
+        return Err(damaged(format!(
+            "it starts after {last_purged_id:?}, but the snapshot ends at {snapshot_id:?}"
+        )));
     }
 
     let newer_version = |detail: crate::machine::UnsupportedError| StoreError::NewerVersion {
@@ -240,7 +251,9 @@ fn replay_log<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Resu
         let (key, value) = item.map_err(|e| rocksdb_error(dir, &e))?;
         let entry = decode_entry(&log_dir, &key, &value)?;
         let id = entry.log_id;
-        if id.index != entry_count(last_log_id.as_ref()) || last_log_id.is_some_and(|last_log_id| last_log_id.leader_id > id.leader_id) {
+        if id.index != entry_count(last_log_id.as_ref())
+            || last_log_id.is_some_and(|last_log_id| last_log_id.leader_id > id.leader_id)
+        {
             return Err(damaged(format!("{id} follows {last_log_id:?}: entries are missing")));
         }
         for anchored_id in [anchored_last_id, committed].into_iter().flatten() {
@@ -255,7 +268,9 @@ fn replay_log<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Resu
         last_log_id = Some(id);
     }
     if entry_count(last_log_id.as_ref()) < entry_count(anchored_last_id.as_ref()) {
-        return Err(damaged(format!("it ends at {last_log_id:?}, but {anchored_last_id:?} was acknowledged")));
+        return Err(damaged(format!(
+            "it ends at {last_log_id:?}, but {anchored_last_id:?} was acknowledged"
+        )));
     }
     if entry_count(last_applied_id.as_ref()) < entry_count(committed.as_ref()) {
         return Err(damaged(format!(

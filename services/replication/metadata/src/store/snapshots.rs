@@ -20,7 +20,8 @@ use super::anchor::sync_parent_dir;
 use super::disk::{GroupFiles, run_blocking};
 use super::error::StoreError;
 use crate::raft::{
-    LogId, Snapshot, SnapshotMeta, log_id_from_wire, log_id_to_wire, snapshot_meta_from_wire, snapshot_meta_to_wire,
+    LogId, Snapshot, SnapshotMeta, log_id_from_wire, log_id_to_wire, snapshot_meta_from_wire,
+    snapshot_meta_to_wire,
 };
 
 const SNAPSHOT_MAGIC: &[u8; 8] = b"MRDNSNAP";
@@ -99,7 +100,12 @@ pub(super) fn read_snapshot_file(dir: &Path, id: &LogId) -> Result<Snapshot, Sto
     let mut header = [0; SNAPSHOT_HEADER_BYTES];
     header.copy_from_slice(&bytes[..SNAPSHOT_HEADER_BYTES]);
     let read_u32 = |byte_offset: usize| {
-        u32::from_le_bytes([bytes[byte_offset], bytes[byte_offset + 1], bytes[byte_offset + 2], bytes[byte_offset + 3]])
+        u32::from_le_bytes([
+            bytes[byte_offset],
+            bytes[byte_offset + 1],
+            bytes[byte_offset + 2],
+            bytes[byte_offset + 3],
+        ])
     };
     let length = u64::from(read_u32(16)) | u64::from(read_u32(20)) << 32;
     header[CRC_RANGE].fill(0);

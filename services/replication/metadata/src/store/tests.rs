@@ -173,7 +173,10 @@ fn rejects_directory_of_other_owner() {
         NodeIdentity { node: NodeId(2), ..OWNER },
         NodeIdentity { disk: DiskUuid(Uuid::from_u128(0xEE)), ..OWNER },
     ] {
-        assert!(matches!(Store::<Catalog>::open(dir.path(), other_owner), Err(StoreError::WrongOwner { .. })));
+        assert!(matches!(
+            Store::<Catalog>::open(dir.path(), other_owner),
+            Err(StoreError::WrongOwner { .. })
+        ));
     }
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
     store.bind_to_cluster(crate::testing::CLUSTER).unwrap();

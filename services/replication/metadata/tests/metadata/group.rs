@@ -146,7 +146,10 @@ async fn leader_failures_lose_no_commands() {
             state_after.revision() >= state_before.revision(),
             "round {round}: what it showed it shows at once again"
         );
-        assert!(state_before.streams().all(|stream| state_after.stream(stream.id) == Some(stream)), "round {round}");
+        assert!(
+            state_before.streams().all(|stream| state_after.stream(stream.id) == Some(stream)),
+            "round {round}"
+        );
     }
     let state = wait_for_convergence(&nodes).await;
     assert_eq!(state.streams().count(), created_count);
@@ -291,7 +294,10 @@ async fn resumes_interrupted_bootstrap() {
 
     let mut foreign_genesis = genesis(&net, &[1, 2, 3]);
     foreign_genesis.cluster = meridian_types::ClusterUuid(uuid::Uuid::from_u128(0xBAD));
-    let error = first_handle.bootstrap(command_at(1, Change::Genesis(foreign_genesis)), TEST_TIMEOUT).await.unwrap_err();
+    let error = first_handle
+        .bootstrap(command_at(1, Change::Genesis(foreign_genesis)), TEST_TIMEOUT)
+        .await
+        .unwrap_err();
     assert!(matches!(error, BootstrapError::Store(_)), "{error}");
     for node in &mut nodes {
         node.stop().await;
@@ -306,8 +312,10 @@ async fn concurrent_bootstraps_apply_once() {
     let command = command_at(1, Change::Genesis(genesis(&net, &[1, 2, 3])));
     let other_command = command_at(2, Change::Genesis(genesis(&net, &[1, 2, 3])));
     let (second_handle, third_handle) = (nodes[1].handle(), nodes[2].handle());
-    let (second_result, third_result) =
-        tokio::join!(second_handle.bootstrap(command.clone(), TEST_TIMEOUT), third_handle.bootstrap(other_command, TEST_TIMEOUT));
+    let (second_result, third_result) = tokio::join!(
+        second_handle.bootstrap(command.clone(), TEST_TIMEOUT),
+        third_handle.bootstrap(other_command, TEST_TIMEOUT)
+    );
     second_result.unwrap();
     third_result.unwrap();
     nodes[0].restart().await;
@@ -418,7 +426,10 @@ async fn read_lease_confirms_state_locally_until_network_partition() {
     net.cut_links(2, 3);
     create_stream(&nodes[0].handle(), "missed").await;
     tokio::time::sleep(handle.lease_duration()).await;
-    assert!(handle.confirm_state_current().await.is_err(), "no lease outlasts a change by more than its duration");
+    assert!(
+        handle.confirm_state_current().await.is_err(),
+        "no lease outlasts a change by more than its duration"
+    );
     wait_until("the node refuses without waiting", || matches!(poll_current(), Some(Err(_)))).await;
 
     net.heal();

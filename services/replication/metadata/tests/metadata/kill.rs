@@ -63,7 +63,11 @@ fn genesis() -> Genesis {
 
 fn print_line(line: &str) {
     let mut stdout = std::io::stdout().lock();
-    stdout.write_all(line.as_bytes()).and_then(|()| stdout.write_all(b"\n")).and_then(|()| stdout.flush()).unwrap();
+    stdout
+        .write_all(line.as_bytes())
+        .and_then(|()| stdout.write_all(b"\n"))
+        .and_then(|()| stdout.flush())
+        .unwrap();
 }
 
 /// The process that gets killed. Does nothing unless `CHILD_DIR_ENV` is set.
@@ -86,7 +90,11 @@ fn child() {
                 name: StreamName::new(format!("s{n}")).unwrap(),
                 settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
             };
-            match handle.propose(command_at(n, Change::CreateStream(create)), STEP_TIMEOUT).await.unwrap().unwrap()
+            match handle
+                .propose(command_at(n, Change::CreateStream(create)), STEP_TIMEOUT)
+                .await
+                .unwrap()
+                .unwrap()
             {
                 Outcome::StreamCreated { stream, created: true } => {
                     print_line(&format!("ack {} {}", stream.id, stream.name))
@@ -173,5 +181,9 @@ fn acknowledged_commands_survive_sigkill() {
         round += 1;
     }
     println!("{round} kills, {} acknowledged", acked_streams.len());
-    assert!(acked_streams.len() > MIN_KILLS, "too few were acknowledged to say anything: {}", acked_streams.len());
+    assert!(
+        acked_streams.len() > MIN_KILLS,
+        "too few were acknowledged to say anything: {}",
+        acked_streams.len()
+    );
 }

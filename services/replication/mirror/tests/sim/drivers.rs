@@ -11,7 +11,7 @@ use meridian_types::NodeId;
 use rand::RngExt;
 
 use super::invariants::MAX_FRAME_BYTES;
-use super::{Conn, SimEvent, Reply, SHARD_COUNT, Session, Side, Simulation, total_bytes};
+use super::{Conn, Reply, SHARD_COUNT, Session, Side, SimEvent, Simulation, total_bytes};
 
 const FEED_READ_BYTES: u64 = 2_000;
 
@@ -45,7 +45,15 @@ impl Simulation {
         let (is_open, is_black_hole, session) = (true, false, Some(session));
         self.conns.insert(
             id,
-            Conn { id: connection_id, node, is_open, is_black_hole, session, granted_bytes: 0, received_bytes: 0 },
+            Conn {
+                id: connection_id,
+                node,
+                is_open,
+                is_black_hole,
+                session,
+                granted_bytes: 0,
+                received_bytes: 0,
+            },
         );
         self.sink_conns.insert(connection_id, id);
         self.schedule(100, SimEvent::SendMarks(id, 1));
@@ -125,7 +133,8 @@ impl Simulation {
                     let Some(id) = self.sink_conns.get(&connection_id).copied() else {
                         panic!("seed {}: {request:?} without a connection", self.seed)
                     };
-                    if let (LinkEffect::Credit(bytes), Some(connection)) = (&request, self.conns.get_mut(&id)) {
+                    if let (LinkEffect::Credit(bytes), Some(connection)) = (&request, self.conns.get_mut(&id))
+                    {
                         connection.granted_bytes += bytes;
                     }
                     let delay_ms = self.latency_ms / 2 + self.random_up_to(self.latency_ms);
@@ -159,13 +168,18 @@ impl Simulation {
         match request {
             LinkEffect::Fetch { shard, from_seq, chain_before: prev_chain_hash } => {
                 let shard_index = usize::from(shard.no.0);
-                let has_replica =
-                    self.conns.get(&connection).is_some_and(|connection| self.replica_nodes[shard_index].contains(&connection.node));
+                let has_replica = self
+                    .conns
+                    .get(&connection)
+                    .is_some_and(|connection| self.replica_nodes[shard_index].contains(&connection.node));
                 let mark = has_replica.then(|| self.source_shards[shard_index].source_mark());
                 if let Some(session) = self.session(connection).filter(|_| has_replica) {
                     session.watched_shards.insert(shard_index);
                 }
-                self.step_feed(connection, FeedInput::Fetch { shard, from: from_seq, through: None, prev_chain_hash, mark });
+                self.step_feed(
+                    connection,
+                    FeedInput::Fetch { shard, from: from_seq, through: None, prev_chain_hash, mark },
+                );
                 self.notify_watchers(shard_index);
             }
             LinkEffect::Credit(bytes) => {
@@ -200,8 +214,9 @@ impl Simulation {
 
     /// Sends a shard's mark, after a delay, to every session that watches it.
     pub(super) fn notify_watchers(&mut self, shard_index: usize) {
-        let is_watching =
-            |connection: &Conn| connection.session.as_ref().is_some_and(|session| session.watched_shards.contains(&shard_index));
+        let is_watching = |connection: &Conn| {
+            connection.session.as_ref().is_some_and(|session| session.watched_shards.contains(&shard_index))
+        };
         let conns: Vec<u64> =
             self.conns.iter().filter(|(_, connection)| is_watching(connection)).map(|(id, _)| *id).collect();
         for connection in conns {
@@ -248,7 +263,10 @@ impl Simulation {
                         FeedEffect::Push { shard, frames } => {
                             let seed = self.seed;
                             let Some(session) = self.session(connection) else { return };
-                            assert!(session.granted_bytes > session.pushed_bytes, "seed {seed}: pushed without credit");
+                            assert!(
+                                session.granted_bytes > session.pushed_bytes,
+                                "seed {seed}: pushed without credit"
+                            );
                             session.pushed_bytes += total_bytes(frames);
                             let overdrawn = session.pushed_bytes > session.granted_bytes;
                             self.coverage.credit_overdrafts += u64::from(overdrawn);
@@ -297,7 +315,9 @@ impl Simulation {
         if !self.is_delivering(id) {
             return;
         }
-        let Some((connection_id, node)) = self.conns.get(&id).map(|connection| (connection.id, connection.node)) else {
+        let Some((connection_id, node)) =
+            self.conns.get(&id).map(|connection| (connection.id, connection.node))
+        else {
             return;
         };
         let effect = match reply {

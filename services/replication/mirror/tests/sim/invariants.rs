@@ -20,7 +20,12 @@ pub struct Invariants {
 
 impl Invariants {
     pub fn new(seed: u64) -> Self {
-        Self { seed, committed_frames: vec![Vec::new(); SHARD_COUNT], frozen_shard: None, buffered_batches: Vec::new() }
+        Self {
+            seed,
+            committed_frames: vec![Vec::new(); SHARD_COUNT],
+            frozen_shard: None,
+            buffered_batches: Vec::new(),
+        }
     }
 
     /// Records the origin's newly committed frames.
@@ -37,7 +42,8 @@ impl Invariants {
             self.seed
         );
         if committed_count > recorded_count {
-            self.committed_frames[shard_index].extend_from_slice(&origin.durable_frames[recorded_count..committed_count]);
+            self.committed_frames[shard_index]
+                .extend_from_slice(&origin.durable_frames[recorded_count..committed_count]);
         }
     }
 
@@ -49,8 +55,9 @@ impl Invariants {
     /// Invariant 1: every acknowledged frame is on disk.
     pub fn check_ack(&self, shard_index: usize, ack: Ack, origin: &SimShard) {
         let stored_frame = origin.durable_frames.get(ack.seq.0 as usize - 1);
-        let stored_frame = stored_frame
-            .unwrap_or_else(|| panic!("seed {}: {shard_index}/{} acknowledged unflushed", self.seed, ack.seq));
+        let stored_frame = stored_frame.unwrap_or_else(|| {
+            panic!("seed {}: {shard_index}/{} acknowledged unflushed", self.seed, ack.seq)
+        });
         assert_eq!(
             (stored_frame.header.base_offset, stored_frame.header.hlc),
             (ack.base_offset, ack.hlc),
@@ -83,7 +90,11 @@ impl Invariants {
 
     /// Asserts that the mirror has every committed frame and no fault.
     pub fn check_caught_up(&self, shard_index: usize, mirror: &SimShard) {
-        assert!(mirror.durable_frames == self.committed_frames[shard_index], "seed {}: copy {shard_index} differs", self.seed);
+        assert!(
+            mirror.durable_frames == self.committed_frames[shard_index],
+            "seed {}: copy {shard_index} differs",
+            self.seed
+        );
         assert!(!mirror.has_faulted(), "seed {}: copy {shard_index} has faulted", self.seed);
     }
 
@@ -119,6 +130,10 @@ impl Invariants {
             self.seed
         );
         let limit_bytes = credit_bytes + MAX_FRAME_BYTES + max_overdraft_bytes;
-        assert!(buffered_bytes <= limit_bytes, "seed {}: {buffered_bytes} bytes wait, credit {credit_bytes}", self.seed);
+        assert!(
+            buffered_bytes <= limit_bytes,
+            "seed {}: {buffered_bytes} bytes wait, credit {credit_bytes}",
+            self.seed
+        );
     }
 }

@@ -168,7 +168,8 @@ pub struct Simulation {
 impl Simulation {
     pub fn new(seed: u64, coverage: Coverage) -> Self {
         let mut rng = Rng::seed_from_u64(seed);
-        let id = |shard_index| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(shard_index as u16) };
+        let id =
+            |shard_index| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(shard_index as u16) };
         let config = LinkConfig {
             credit_bytes: [600, 4_000, 30_000][rng.random_range(0..3)],
             stall_timeout_ms: 3_000,
@@ -177,8 +178,8 @@ impl Simulation {
         };
         let source_node_count = rng.random_range(1..=3);
         let replica_nodes = (0..SHARD_COUNT).map(|_| random_nodes(&mut rng, source_node_count)).collect();
-        let batches =
-            [(1, 10), (3, 40), (1, 900), (7, 300)].map(|(events, bytes)| (build_batch(events, bytes), events));
+        let batches = [(1, 10), (3, 40), (1, 900), (7, 300)]
+            .map(|(events, bytes)| (build_batch(events, bytes), events));
         let mut sim = Self {
             seed,
             now_ms: 0,
@@ -186,8 +187,12 @@ impl Simulation {
             events: BTreeMap::new(),
             next_event_id: 0,
             last_arrival_ms: BTreeMap::new(),
-            source_shards: (0..SHARD_COUNT).map(|shard_index| SimShard::new(id(shard_index), ShardKind::Origin)).collect(),
-            sink_shards: (0..SHARD_COUNT).map(|shard_index| SimShard::new(id(shard_index), ShardKind::Mirror)).collect(),
+            source_shards: (0..SHARD_COUNT)
+                .map(|shard_index| SimShard::new(id(shard_index), ShardKind::Origin))
+                .collect(),
+            sink_shards: (0..SHARD_COUNT)
+                .map(|shard_index| SimShard::new(id(shard_index), ShardKind::Mirror))
+                .collect(),
             source_up: false,
             sink_up: false,
             boot_count: 0,
@@ -284,7 +289,12 @@ impl Simulation {
     fn run_until_converged(&mut self) {
         let deadline = self.now_ms + RECOVERY_TIMEOUT_MS;
         while !self.has_converged() {
-            assert!(self.now_ms < deadline, "seed {}: it does not get well: {}", self.seed, self.describe_state());
+            assert!(
+                self.now_ms < deadline,
+                "seed {}: it does not get well: {}",
+                self.seed,
+                self.describe_state()
+            );
             self.step();
         }
         for shard_index in (0..SHARD_COUNT).filter(|shard_index| Some(*shard_index) != self.diverged_shard) {
@@ -301,35 +311,52 @@ impl Simulation {
 
     /// Whether all shards are caught up, durable and reported, and all credit is refunded.
     fn has_converged(&self) -> bool {
-        let active_connections = || self.sink_conns.values().filter_map(|conn| self.conns.get(conn)?.session.as_ref());
-        if active_connections().count() != self.sink_conns.len() || !self.sink_conns.contains_key(&ConnectionId::Main) {
+        let active_connections =
+            || self.sink_conns.values().filter_map(|conn| self.conns.get(conn)?.session.as_ref());
+        if active_connections().count() != self.sink_conns.len()
+            || !self.sink_conns.contains_key(&ConnectionId::Main)
+        {
             return false;
         }
-        let caught_up = (0..SHARD_COUNT).filter(|shard_index| Some(*shard_index) != self.diverged_shard).all(|shard_index| {
-            let (source, sink) = (&self.source_shards[shard_index], &self.sink_shards[shard_index]);
-            let end = source.appended_seq();
-            source.is_ready()
-                && source.applied_seq() == end
-                && sink.applied_seq() == end
-                && self.durable_marks.get(&sink.id) == Some(&Seq(end))
-        });
+        let caught_up = (0..SHARD_COUNT).filter(|shard_index| Some(*shard_index) != self.diverged_shard).all(
+            |shard_index| {
+                let (source, sink) = (&self.source_shards[shard_index], &self.sink_shards[shard_index]);
+                let end = source.appended_seq();
+                source.is_ready()
+                    && source.applied_seq() == end
+                    && sink.applied_seq() == end
+                    && self.durable_marks.get(&sink.id) == Some(&Seq(end))
+            },
+        );
         let faulted = self.diverged_shard.is_none_or(|shard_index| {
             let status = self.link.status(self.time(Side::Sink));
             self.source_shards[shard_index].is_ready()
                 && status.faults.iter().any(|fault| fault.shard == self.sink_shards[shard_index].id)
         });
-        let unused_credit: i64 = active_connections().map(|session| session.granted_bytes as i64 - session.pushed_bytes as i64).sum();
-        caught_up && faulted && self.pending_dials.is_empty() && unused_credit == self.config.credit_bytes as i64
+        let unused_credit: i64 = active_connections()
+            .map(|session| session.granted_bytes as i64 - session.pushed_bytes as i64)
+            .sum();
+        caught_up
+            && faulted
+            && self.pending_dials.is_empty()
+            && unused_credit == self.config.credit_bytes as i64
     }
 
     fn describe_state(&self) -> String {
         let logs: Vec<String> = (0..SHARD_COUNT)
             .map(|shard_index| {
                 let (source, sink) = (&self.source_shards[shard_index], &self.sink_shards[shard_index]);
-                format!("{}/{} → {}/{}", source.applied_seq(), source.appended_seq(), sink.applied_seq(), sink.appended_seq())
+                format!(
+                    "{}/{} → {}/{}",
+                    source.applied_seq(),
+                    source.appended_seq(),
+                    sink.applied_seq(),
+                    sink.appended_seq()
+                )
             })
             .collect();
-        let session = |conn: &Conn| conn.session.as_ref().map(|session| (session.granted_bytes, session.pushed_bytes));
+        let session =
+            |conn: &Conn| conn.session.as_ref().map(|session| (session.granted_bytes, session.pushed_bytes));
         let credit: Vec<_> = self.conns.values().map(|conn| (conn.id, conn.node, session(conn))).collect();
         format!(
             "applied/appended {logs:?}, given and pushed {credit:?} of {}, board {:?}, holders {:?}, link {:?}",
@@ -360,7 +387,8 @@ impl Simulation {
     }
 
     fn step(&mut self) {
-        let ((due_ms, event_id), event) = self.events.pop_first().expect("there is always a publish or a tick");
+        let ((due_ms, event_id), event) =
+            self.events.pop_first().expect("there is always a publish or a tick");
         self.now_ms = due_ms;
         (due_ms, event_id, std::mem::discriminant(&event)).hash(&mut self.trace_hasher);
         match event {
@@ -386,7 +414,10 @@ impl Simulation {
             SimEvent::SendMarks(conn, count) => {
                 if self.has_session(conn) {
                     self.reject_moved_shards(conn);
-                    self.step_feed(conn, FeedInput::SendMarks { include_unchanged: count.is_multiple_of(10) });
+                    self.step_feed(
+                        conn,
+                        FeedInput::SendMarks { include_unchanged: count.is_multiple_of(10) },
+                    );
                     self.schedule(100, SimEvent::SendMarks(conn, count + 1));
                 }
             }
@@ -406,7 +437,9 @@ impl Simulation {
                 (shard.no.0, state.appended_seq.0, state.durable_seq.0).hash(&mut self.trace_hasher);
                 self.step_link(ConnectionsInput::MirrorChanged(shard, *state));
             }
-            SimEvent::Append(generation, shard_index, epoch, frames) if generation == self.sink_generation => {
+            SimEvent::Append(generation, shard_index, epoch, frames)
+                if generation == self.sink_generation =>
+            {
                 for frame in frames {
                     self.step_shard(Side::Sink, shard_index, Input::Mirror { epoch, frame });
                 }
@@ -429,8 +462,9 @@ impl Simulation {
         }
         if !self.sink_conns.is_empty() && self.diverged_shard.is_none() {
             let active_connections = self.sink_conns.values().filter_map(|conn| self.conns.get(conn));
-            let unused_credit: Vec<i64> =
-                active_connections.map(|conn| conn.granted_bytes as i64 - conn.received_bytes as i64).collect();
+            let unused_credit: Vec<i64> = active_connections
+                .map(|conn| conn.granted_bytes as i64 - conn.received_bytes as i64)
+                .collect();
             // Allow the main connection plus one per node, because the main connection's node may also have an extra
             // connection.
             let max_connections = 1 + u64::from(self.source_node_count);
@@ -522,7 +556,9 @@ impl Simulation {
     fn after_replica_step(&mut self, side: Side, shard_index: usize, observations: Vec<Observation>) {
         for observation in observations {
             match (side, observation) {
-                (Side::Sink, Observation::Appended(frame)) => self.invariants.check_mirrored(shard_index, &frame),
+                (Side::Sink, Observation::Appended(frame)) => {
+                    self.invariants.check_mirrored(shard_index, &frame)
+                }
                 (Side::Source, Observation::Acked(ack)) => {
                     self.invariants.check_ack(shard_index, ack, &self.source_shards[shard_index])
                 }
@@ -532,7 +568,9 @@ impl Simulation {
                 (Side::Source, Observation::Appended(_)) => {}
             }
         }
-        if self.shards(side)[shard_index].queued_writes() > 0 && !self.flush_scheduled[side as usize][shard_index] {
+        if self.shards(side)[shard_index].queued_writes() > 0
+            && !self.flush_scheduled[side as usize][shard_index]
+        {
             self.flush_scheduled[side as usize][shard_index] = true;
             let disk_delay_ms = self.disk_delay_ms[side as usize];
             let delay_ms = 1 + self.random_up_to(10) + disk_delay_ms;
@@ -658,7 +696,8 @@ impl Simulation {
 
 /// Returns a random non-empty subset of the nodes.
 fn random_nodes(rng: &mut Rng, nodes: u32) -> BTreeSet<NodeId> {
-    let mut chosen_nodes: BTreeSet<NodeId> = (1..=nodes).map(NodeId).filter(|_| rng.random_bool(0.4)).collect();
+    let mut chosen_nodes: BTreeSet<NodeId> =
+        (1..=nodes).map(NodeId).filter(|_| rng.random_bool(0.4)).collect();
     chosen_nodes.insert(NodeId(rng.random_range(1..=nodes)));
     chosen_nodes
 }

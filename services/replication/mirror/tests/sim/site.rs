@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use meridian_mirror::{FaultReason, MirrorState, ShardFault, SourceMark};
 use meridian_shard::{
     Ack, Effect, Election, Input, Placement, Publish, Recovery, Replica, ReplicationError, ShardKind,
-    SoleReplica, ShardTotals,
+    ShardTotals, SoleReplica,
 };
 use meridian_storage::{AppliedMark, ChainHash, Frame, FrameKind};
 use meridian_types::{Boot, Hlc, LeaderEpoch, NodeId, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
@@ -82,15 +82,19 @@ pub struct SimShard {
 
 impl SimShard {
     pub fn new(id: ShardId, kind: ShardKind) -> Self {
-        let (durable_frames, promised_epoch, checkpointed_index) = (Vec::new(), LeaderEpoch(0), Index::default());
+        let (durable_frames, promised_epoch, checkpointed_index) =
+            (Vec::new(), LeaderEpoch(0), Index::default());
         Self { id, kind, durable_frames, promised_epoch, checkpointed_index, process: None }
     }
 
     /// Opens the shard, replays the frames missing from its index and starts an election.
     pub fn start(&mut self, boot: u64, now_ms: u64, observations: &mut Vec<Observation>) {
         let index = self.checkpointed_index.clone();
-        let recovery =
-            Recovery { applied: index.applied_mark, next_offsets: index.lane_end_offsets.clone(), promised_epoch: self.promised_epoch };
+        let recovery = Recovery {
+            applied: index.applied_mark,
+            next_offsets: index.lane_end_offsets.clone(),
+            promised_epoch: self.promised_epoch,
+        };
         let mut replica = Replica::recover(self.id, NODE, Boot(boot), self.kind, recovery, 64);
         for frame in &self.durable_frames[index.seq().0 as usize..] {
             replica.replay(frame).expect("the frames on disk are in order");
@@ -99,7 +103,8 @@ impl SimShard {
             .start_election(self.id, replica.promised_epoch(), replica.log_end().to_log_end())
             .expect("the only node elects itself");
         let epoch = election.epoch;
-        self.process = Some(VolatileState { replica, queued_writes: VecDeque::new(), index, election, fault: None });
+        self.process =
+            Some(VolatileState { replica, queued_writes: VecDeque::new(), index, election, fault: None });
         self.step(Input::Fence { epoch }, now_ms, observations);
     }
 
@@ -125,7 +130,9 @@ impl SimShard {
                     observations.push(Observation::Appended(frame.clone()));
                     process.queued_writes.push_back(QueuedWrite::Frame(frame));
                 }
-                Effect::Promise(promise) => process.queued_writes.push_back(QueuedWrite::Promise(promise.epoch)),
+                Effect::Promise(promise) => {
+                    process.queued_writes.push_back(QueuedWrite::Promise(promise.epoch))
+                }
                 Effect::Apply { through } => {
                     for frame in &self.durable_frames[process.index.seq().0 as usize..through.0 as usize] {
                         process.index.apply(frame);
@@ -195,7 +202,9 @@ impl SimShard {
 
     /// Returns the number of appended frames, or of frames on disk while the process is down.
     pub fn appended_seq(&self) -> u64 {
-        self.process.as_ref().map_or(self.durable_frames.len() as u64, |process| process.replica.marks().appended.0)
+        self.process
+            .as_ref()
+            .map_or(self.durable_frames.len() as u64, |process| process.replica.marks().appended.0)
     }
 
     pub fn is_ready(&self) -> bool {

@@ -25,7 +25,10 @@ impl ClusterPin {
     pub(super) fn check_and_pin(&self, response: &HeaderMap) -> Result<(), Status> {
         let Some(received_id) = response.get(BOOTSTRAP_KEY) else { return Ok(()) };
         let mut pinned_id = self.0.lock();
-        if pinned_id.as_ref().is_some_and(|pinned_id| is_split_brain(pinned_id.as_bytes(), received_id.as_bytes())) {
+        if pinned_id
+            .as_ref()
+            .is_some_and(|pinned_id| is_split_brain(pinned_id.as_bytes(), received_id.as_bytes()))
+        {
             return Err(Status::unavailable(
                 "split brain: the node belongs to a separately bootstrapped cluster with the same UUID",
             ));

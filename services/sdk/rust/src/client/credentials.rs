@@ -37,7 +37,11 @@ impl Credentials {
         let auth_header = bearer_header(&read_api_key(path)?);
         Ok(Self {
             auth_header,
-            key_file: Some(KeyFile { path: path.to_owned(), last_read_at: Instant::now(), is_invalid: false }),
+            key_file: Some(KeyFile {
+                path: path.to_owned(),
+                last_read_at: Instant::now(),
+                is_invalid: false,
+            }),
         })
     }
 

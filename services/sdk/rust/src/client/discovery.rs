@@ -82,7 +82,9 @@ impl Client {
                 return;
             }
             let now = Instant::now();
-            let start_at = discovery.last_refresh_at.map_or(now, |last_refresh_at| (last_refresh_at + MIN_REFRESH_INTERVAL).max(now));
+            let start_at = discovery
+                .last_refresh_at
+                .map_or(now, |last_refresh_at| (last_refresh_at + MIN_REFRESH_INTERVAL).max(now));
             discovery.is_refreshing = true;
             discovery.last_refresh_at = Some(start_at);
             discovery.refresh_count += 1;
@@ -130,7 +132,9 @@ impl Client {
             let probe = async {
                 // Use a temporary connection, because most consumers do not need a connection to every node.
                 let channel = client.dedicated_channel(node);
-                Ok::<_, Status>(cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner())
+                Ok::<_, Status>(
+                    cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner(),
+                )
             };
             let reason = match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
                 Ok(Ok(topology)) if client.inner.state.lock().nodes.matches_identity(node, &topology) => {
@@ -171,7 +175,9 @@ impl Client {
                 Ok((topology, shards)) => {
                     let options = &self.inner.options;
                     self.inner.state.lock().apply_topology(node, topology, shards.as_ref(), options);
-                    pending_queries.retain(|(queried_node, sent_at)| *queried_node != node && sent_at.elapsed() >= HEDGE_DELAY);
+                    pending_queries.retain(|(queried_node, sent_at)| {
+                        *queried_node != node && sent_at.elapsed() >= HEDGE_DELAY
+                    });
                     // Mark as failed the nodes that were queried earlier and have not responded.
                     pending_queries.into_iter().for_each(|(slow_node, _)| self.mark_failed(slow_node));
                     return;

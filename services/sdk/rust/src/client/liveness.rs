@@ -179,15 +179,18 @@ mod tests {
         assert_eq!(probe_count.load(Ordering::Relaxed), 4);
         let elapsed = start.elapsed();
         assert!(
-            (4 * PROBE_IDLE_THRESHOLD + PROBE_TIMEOUT..5 * PROBE_IDLE_THRESHOLD + PROBE_TIMEOUT).contains(&elapsed),
+            (4 * PROBE_IDLE_THRESHOLD + PROBE_TIMEOUT..5 * PROBE_IDLE_THRESHOLD + PROBE_TIMEOUT)
+                .contains(&elapsed),
             "{elapsed:?}"
         );
 
         let mut monitor = LivenessMonitor::with_probe(|| panic!("an active node must not be probed"));
         for _ in 0..10 {
-            let result =
-                tokio::time::timeout(PROBE_IDLE_THRESHOLD - Duration::from_secs(1), monitor.wait_until_unresponsive())
-                    .await;
+            let result = tokio::time::timeout(
+                PROBE_IDLE_THRESHOLD - Duration::from_secs(1),
+                monitor.wait_until_unresponsive(),
+            )
+            .await;
             assert!(result.is_err());
             monitor.record_activity();
         }

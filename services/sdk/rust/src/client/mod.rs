@@ -372,7 +372,8 @@ impl Client {
         let state = self.inner.state.lock();
         let is_unresponsive =
             state.unresponsive_since.is_some_and(|since| since.elapsed() >= UNRESPONSIVE_AFTER);
-        let message = state.recent_errors.last_rejection().map(str::to_owned).or_else(|| state.any_connect_error());
+        let message =
+            state.recent_errors.last_rejection().map(str::to_owned).or_else(|| state.any_connect_error());
         let message = message.or_else(|| state.recent_errors.best_message().map(str::to_owned));
         message.or_else(|| is_unresponsive.then(|| "no response".to_owned()))
     }
@@ -406,7 +407,8 @@ impl Client {
     /// grants this much credit can then buffer everything itself, so a slow reader never ties up server memory.
     pub(crate) fn dedicated_channel_with_window(&self, node: NodeIndex, bytes: u64) -> Channel {
         let bytes = u32::try_from(bytes).unwrap_or(MAX_HTTP2_WINDOW_BYTES).saturating_mul(2);
-        let window_bytes = bytes.saturating_add(MAX_MESSAGE_BYTES as u32).clamp(HTTP2_WINDOW_BYTES, MAX_HTTP2_WINDOW_BYTES);
+        let window_bytes =
+            bytes.saturating_add(MAX_MESSAGE_BYTES as u32).clamp(HTTP2_WINDOW_BYTES, MAX_HTTP2_WINDOW_BYTES);
         let connection = {
             let state = self.inner.state.lock();
             let NodeConnection { endpoint, connect_error, .. } = &state.connections[node.0];
@@ -436,9 +438,12 @@ impl Client {
     fn shared_channel(&self, node: NodeIndex) -> Channel {
         let connection = {
             let state = &mut *self.inner.state.lock();
-            let NodeConnection { endpoint, connect_error, shared_channel, .. } = &mut state.connections[node.0];
+            let NodeConnection { endpoint, connect_error, shared_channel, .. } =
+                &mut state.connections[node.0];
             let settings = (&state.tls, state.in_process_connector.as_ref());
-            shared_channel.get_or_insert_with(|| LazyConnection::new(endpoint, settings, connect_error)).clone()
+            shared_channel
+                .get_or_insert_with(|| LazyConnection::new(endpoint, settings, connect_error))
+                .clone()
         };
         self.with_credentials(connection)
     }
@@ -504,7 +509,8 @@ impl Client {
     /// Returns an error if every reachable node blocks this client for a reason that retrying cannot fix.
     pub(crate) fn fatal_connect_error(&self) -> Option<SdkError> {
         let state = self.inner.state.lock();
-        let blocked_nodes = state.nodes.reachable_nodes().map(|node| Some((node, state.blocking_error(node)?)));
+        let blocked_nodes =
+            state.nodes.reachable_nodes().map(|node| Some((node, state.blocking_error(node)?)));
         let (node, connect_error) = blocked_nodes.collect::<Option<Vec<_>>>()?.into_iter().next()?;
         let endpoints = state.nodes.endpoint(node).to_owned();
         Some(SdkError::Foreign { endpoints, code: String::new(), message: connect_error.to_string() })

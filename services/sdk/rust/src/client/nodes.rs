@@ -152,15 +152,18 @@ impl NodeTable {
     /// Returns the node for calls that any node can serve. It changes only after a failure.
     pub(crate) fn current_node(&mut self, now: Instant) -> NodeIndex {
         if !self.is_usable(self.current_node, now) {
-            self.current_node = self.next_usable(self.current_node, now).unwrap_or_else(|| self.earliest_retry_node());
+            self.current_node =
+                self.next_usable(self.current_node, now).unwrap_or_else(|| self.earliest_retry_node());
         }
         self.current_node
     }
 
     /// Returns the next usable node after `node`, preferring those not reported dead.
     fn next_usable(&self, node: NodeIndex, now: Instant) -> Option<NodeIndex> {
-        let following_nodes = || (1..self.entries.len()).map(|step| NodeIndex((node.0 + step) % self.entries.len()));
-        let live_node = following_nodes().find(|candidate| self.is_usable(*candidate, now) && !self.entries[candidate.0].is_dead);
+        let following_nodes =
+            || (1..self.entries.len()).map(|step| NodeIndex((node.0 + step) % self.entries.len()));
+        let live_node = following_nodes()
+            .find(|candidate| self.is_usable(*candidate, now) && !self.entries[candidate.0].is_dead);
         live_node.or_else(|| following_nodes().find(|candidate| self.is_usable(*candidate, now)))
     }
 
@@ -168,14 +171,17 @@ impl NodeTable {
     fn earliest_retry_node(&self) -> NodeIndex {
         let verified_indexes = (0..self.entries.len())
             .filter(|index| self.entries[*index].is_verified && !self.entries[*index].is_removed);
-        verified_indexes.min_by_key(|index| self.entries[*index].avoid_until).map_or(self.current_node, NodeIndex)
+        verified_indexes
+            .min_by_key(|index| self.entries[*index].avoid_until)
+            .map_or(self.current_node, NodeIndex)
     }
 
     /// Records that a node was unreachable or unresponsive.
     pub(crate) fn mark_failed(&mut self, node: NodeIndex, now: Instant) {
         let node = &mut self.entries[node.0];
         let max_backoff = if node.is_seed { BACKOFF_RANGE.1 } else { MAX_DISCOVERED_BACKOFF };
-        node.avoid_until = Some(now + exponential_delay(BACKOFF_RANGE.0, max_backoff, node.consecutive_failures));
+        node.avoid_until =
+            Some(now + exponential_delay(BACKOFF_RANGE.0, max_backoff, node.consecutive_failures));
         node.consecutive_failures = node.consecutive_failures.saturating_add(1);
         (node.is_verified, node.is_probing) = (node.is_seed, false);
     }
@@ -313,7 +319,11 @@ mod tests {
         let (mut now, discovered_node) = (Instant::now(), NodeIndex(1));
         assert!(!nodes.is_usable(discovered_node, now));
         nodes.mark_failed(NodeIndex(0), now);
-        assert_eq!(nodes.current_node(now), NodeIndex(0), "better one that failed than one that never worked");
+        assert_eq!(
+            nodes.current_node(now),
+            NodeIndex(0),
+            "better one that failed than one that never worked"
+        );
         assert!(nodes.begin_probe(discovered_node, now) && nodes.has_active_probe());
         assert!(!nodes.begin_probe(discovered_node, now), "once at a time");
         // Behind a port mapping, the address may belong to another node.

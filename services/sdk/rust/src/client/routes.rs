@@ -33,7 +33,9 @@ impl Routes {
             }
             let reported_leader = (LeaderEpoch(row.epoch), row.leader.map(NodeId));
             let cached_leader = self.leaders.entry(ShardNo(number)).or_insert(reported_leader);
-            if reported_leader.0 > cached_leader.0 || (reported_leader.0 == cached_leader.0 && cached_leader.1.is_none()) {
+            if reported_leader.0 > cached_leader.0
+                || (reported_leader.0 == cached_leader.0 && cached_leader.1.is_none())
+            {
                 *cached_leader = reported_leader;
             }
         }

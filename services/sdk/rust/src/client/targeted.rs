@@ -81,7 +81,12 @@ impl Drop for RotationGuard<'_> {
         if !self.keep_node {
             // Among concurrent calls, only the first advances the cursor.
             let next_position = self.position.wrapping_add(1);
-            let _ = self.cursor.compare_exchange(self.position, next_position, Ordering::Relaxed, Ordering::Relaxed);
+            let _ = self.cursor.compare_exchange(
+                self.position,
+                next_position,
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            );
         }
     }
 }
@@ -153,7 +158,8 @@ impl TargetNodes {
             ApiError::new(Reason::NodeUnreachable, format!("node {node} is unreachable: {reason}"))
         };
         let to_error = |status: Status| unreachable_error(fault::describe_status(&status));
-        let topology = cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
+        let topology =
+            cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
         let row = topology.into_inner().nodes.into_iter().find(|row| row.id == node.0);
         let address = row.map(|row| row.endpoint).ok_or_else(|| {
             ApiError::new(Reason::NodeNotFound, format!("node {node} does not exist in this cluster"))
@@ -163,8 +169,10 @@ impl TargetNodes {
             .map_err(|error| unreachable_error(error.to_string()))?;
         let to_error =
             |status: Status| unreachable_error(format!("{address}: {}", fault::describe_status(&status)));
-        let responder =
-            cluster_client(direct_channel.clone()).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
+        let responder = cluster_client(direct_channel.clone())
+            .get_topology(v1::GetTopologyRequest {})
+            .await
+            .map_err(to_error)?;
         let responder = responder.get_ref().node;
         if responder != node.0 {
             return Err(unreachable_error(format!("{address} belongs to node {responder}")));
@@ -185,7 +193,11 @@ fn is_node_unreachable(status: &Status) -> bool {
 
 impl Client {
     /// Finds out whether the connected node forwards calls. Cached per connection.
-    async fn forwarding_support(&self, connected_node: NodeIndex, channel: Channel) -> Result<Forwarding, Status> {
+    async fn forwarding_support(
+        &self,
+        connected_node: NodeIndex,
+        channel: Channel,
+    ) -> Result<Forwarding, Status> {
         if let Some(cached) = self.inner.state.lock().connections[connected_node.0].forwarding {
             return Ok(cached);
         }

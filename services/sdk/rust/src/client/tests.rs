@@ -9,7 +9,8 @@ fn validates_endpoints_before_dialling() {
     assert_eq!(connect("localhost:7401"), Ok(()));
     assert_eq!(connect("localhost:7401, http://localhost:7402"), Ok(()));
     assert_eq!(connect("https://localhost:7401"), Ok(()));
-    for invalid_endpoint in ["", "localhost", "http://localhost", "https://localhost", "ftp://a:1", "http://a b:1", "a:1,"]
+    for invalid_endpoint in
+        ["", "localhost", "http://localhost", "https://localhost", "ftp://a:1", "http://a b:1", "a:1,"]
     {
         assert!(matches!(connect(invalid_endpoint), Err(SdkError::Endpoint { .. })), "{invalid_endpoint:?}");
     }

@@ -52,7 +52,10 @@ impl Client {
         let mut open_transactions = Vec::new();
         for transaction_start in self.fetch_latest(stream).await?.open_transactions {
             let lane = Lane::try_from(&transaction_start.lane.unwrap_or_default());
-            open_transactions.push((lane.map_err(|error| SdkError::Protocol(error.to_string()))?, Offset(transaction_start.offset)));
+            open_transactions.push((
+                lane.map_err(|error| SdkError::Protocol(error.to_string()))?,
+                Offset(transaction_start.offset),
+            ));
         }
         Ok(open_transactions)
     }

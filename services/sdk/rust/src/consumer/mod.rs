@@ -352,7 +352,13 @@ impl Consumer {
                 let events = records.info().events;
                 self.position.advance(lane, base_offset.plus(u64::from(events)));
                 self.refund_credit(encoded.len() as u64);
-                return Ok(StoredItem::Batch(StoredBatch { lane, base: base_offset, events, hlc, bytes: encoded }));
+                return Ok(StoredItem::Batch(StoredBatch {
+                    lane,
+                    base: base_offset,
+                    events,
+                    hlc,
+                    bytes: encoded,
+                }));
             }
             match self.next_message().await? {
                 ReceivedItem::Batch => {}
@@ -457,11 +463,16 @@ impl Consumer {
         }
     }
 
-    fn handle_response(&mut self, message: v1::SubscribeResponse) -> Result<Option<ReceivedItem>, ConsumeError> {
+    fn handle_response(
+        &mut self,
+        message: v1::SubscribeResponse,
+    ) -> Result<Option<ReceivedItem>, ConsumeError> {
         match message.response {
             Some(Response::Started(started)) => {
                 let (cursor, stream) = (cursor(&started.cursor)?, StreamId(started.stream_id));
-                if let Some(deleted_stream) = self.deleted_stream.filter(|deleted_stream| *deleted_stream != stream) {
+                if let Some(deleted_stream) =
+                    self.deleted_stream.filter(|deleted_stream| *deleted_stream != stream)
+                {
                     // A node of 0.1.0 does not support deleted streams, and serves the current stream of that name.
                     let text = format!(
                         "the subscription is for stream {stream}, expected the deleted stream {deleted_stream}"
@@ -527,8 +538,14 @@ impl Consumer {
                 for _ in base_offset.0..first_new_offset.0 {
                     records.next();
                 }
-                self.current_batch =
-                    Some(OpenBatch { lane, hlc: Hlc(batch.hlc), first_new_offset, records, base_offset, encoded: batch.batch });
+                self.current_batch = Some(OpenBatch {
+                    lane,
+                    hlc: Hlc(batch.hlc),
+                    first_new_offset,
+                    records,
+                    base_offset,
+                    encoded: batch.batch,
+                });
             }
         }
         Ok(())
@@ -555,8 +572,11 @@ impl Consumer {
                     self.client.on_call_failed(node, Some(&fault));
                 }
                 let remaining_time = self.options.timeout - waited;
-                let delay =
-                    self.backoff.next_delay().max(retry_after.unwrap_or_default()).min(remaining_time.max(MIN_RETRY_DELAY));
+                let delay = self
+                    .backoff
+                    .next_delay()
+                    .max(retry_after.unwrap_or_default())
+                    .min(remaining_time.max(MIN_RETRY_DELAY));
                 self.retry_at = Some(now + delay);
                 Ok(())
             }
@@ -604,7 +624,9 @@ impl Consumer {
             return fault;
         }
         let timeout = self.options.timeout;
-        let recent_damage = self.damage_report_times.filter(|(_, last_reported_at)| now.saturating_duration_since(*last_reported_at) < timeout);
+        let recent_damage = self
+            .damage_report_times
+            .filter(|(_, last_reported_at)| now.saturating_duration_since(*last_reported_at) < timeout);
         let first_reported_at = recent_damage.map_or(now, |(first_reported_at, _)| first_reported_at);
         self.damage_report_times = Some((first_reported_at, now));
         if now.saturating_duration_since(first_reported_at) >= timeout {
@@ -647,7 +669,8 @@ impl Subscription {
             assigned_stream_partitions: position.assigned_stream_partitions,
             ..v1::SubscribeStart::default()
         };
-        let start_request = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
+        let start_request =
+            v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
         let outgoing = futures::stream::once(async { start_request }).chain(ReceiverStream::new(outgoing));
         let responses = futures::stream::once(async move {
             events(channel).subscribe(outgoing).await.map(tonic::Response::into_inner)

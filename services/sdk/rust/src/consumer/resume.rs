@@ -241,7 +241,10 @@ mod tests {
     #[test]
     fn time_start_accepts_server_offset_for_new_lane() {
         let mut position = started_position(StartFrom::Time(Timestamp(1)));
-        assert_eq!(position.classify_batch(lane(1), Offset(4), 4, Offset(6)), Ok(BatchAction::From(Offset(6))));
+        assert_eq!(
+            position.classify_batch(lane(1), Offset(4), 4, Offset(6)),
+            Ok(BatchAction::From(Offset(6)))
+        );
         position.advance(lane(1), Offset(8));
         // After its first batch, the lane is checked for missing offsets as usual.
         assert!(matches!(

@@ -82,8 +82,11 @@ impl Group {
                 self.unassign(|assignment| assignment.is_owned_by(&request.member));
             }
         } else {
-            let session_timeout_ms =
-                if request.session_timeout_ms == 0 { DEFAULT_SESSION_TIMEOUT_MS } else { request.session_timeout_ms };
+            let session_timeout_ms = if request.session_timeout_ms == 0 {
+                DEFAULT_SESSION_TIMEOUT_MS
+            } else {
+                request.session_timeout_ms
+            };
             let member = Member {
                 instance_id: request.instance.clone(),
                 host: request.host.clone(),
@@ -109,7 +112,8 @@ impl Group {
     /// Removes members whose session has expired. Events stored so far in their partitions are flagged as possible
     /// redeliveries, because those members may have processed more than they committed.
     fn expire_members(&mut self, now_ms: u64, latest_hlc: Hlc) {
-        let is_dead = |member: &Member| now_ms >= member.last_heartbeat_ms.saturating_add(member.session_timeout_ms);
+        let is_dead =
+            |member: &Member| now_ms >= member.last_heartbeat_ms.saturating_add(member.session_timeout_ms);
         let expired_members = self.members.iter().filter(|(_, member)| is_dead(member));
         let expired_members: Vec<String> = expired_members.map(|(name, _)| name.clone()).collect();
         for name in expired_members {
@@ -211,7 +215,8 @@ impl Group {
                 lost_partitions.push(claim.partition);
                 continue;
             }
-            for (lane, next_offset) in cursor.lanes().filter(|(lane, _)| lane.partition.0 == claim.partition) {
+            for (lane, next_offset) in cursor.lanes().filter(|(lane, _)| lane.partition.0 == claim.partition)
+            {
                 self.committed_cursor.set(lane.origin, lane.partition, next_offset);
             }
         }
@@ -245,7 +250,11 @@ impl Group {
         let partitions = (0..).zip(&self.assignments).map(|(partition, assignment)| v1::GroupPartition {
             partition,
             member: assignment.owner.clone().unwrap_or_default(),
-            lag: Some(event_lag(events_between(&self.committed_cursor, &stream.end_cursor(), Some(partition)))),
+            lag: Some(event_lag(events_between(
+                &self.committed_cursor,
+                &stream.end_cursor(),
+                Some(partition),
+            ))),
         });
         v1::Group {
             scope: self.scope.into(),
@@ -272,5 +281,7 @@ pub(super) fn events_between(from: &Cursor, to: &Cursor, partition_filter: Optio
     let lanes = to.lanes().filter(|(lane, _)| {
         partition_filter.is_none_or(|partition_filter| lane.partition.0 == partition_filter)
     });
-    lanes.map(|(lane, next_offset)| next_offset.0.saturating_sub(from.next(lane.origin, lane.partition).0)).sum()
+    lanes
+        .map(|(lane, next_offset)| next_offset.0.saturating_sub(from.next(lane.origin, lane.partition).0))
+        .sum()
 }

@@ -96,7 +96,8 @@ impl FakeBus {
     pub fn with_stream(self, name: &str, partitions: u32) -> Self {
         let stream_ref = stream_ref(name);
         let settings = v1::StreamSettings { partitions, ..v1::StreamSettings::default() };
-        let create_result = self.region.with_state(|state, now| state.create_stream(Some(&stream_ref), settings, now));
+        let create_result =
+            self.region.with_state(|state, now| state.create_stream(Some(&stream_ref), settings, now));
         assert!(matches!(create_result, Ok((_, true))), "cannot create stream {name}: {create_result:?}");
         self
     }

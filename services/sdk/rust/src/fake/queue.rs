@@ -144,8 +144,7 @@ impl Queue {
                 self.events.insert(self.last_event_id, queued_event);
             }
         }
-        let is_expired =
-            |queued_event: &QueuedEvent| matches!(queued_event.state, DeliveryState::Leased { expires_at_ms } if expires_at_ms <= now_ms);
+        let is_expired = |queued_event: &QueuedEvent| matches!(queued_event.state, DeliveryState::Leased { expires_at_ms } if expires_at_ms <= now_ms);
         let expired_ids = self.events.iter().filter(|(_, queued_event)| is_expired(queued_event));
         let expired_ids: Vec<u64> = expired_ids.map(|(id, _)| *id).collect();
         for id in expired_ids {
@@ -160,8 +159,10 @@ impl Queue {
         let mut seen_keys = HashSet::new();
         let mut leased_events = Vec::new();
         let is_requested = |lane: v1::Lane| request.lanes.is_empty() || request.lanes.contains(&lane);
-        for queued_event in
-            self.events.values_mut().filter(|queued_event| !queued_event.is_dead() && is_requested(queued_event.lane.into()))
+        for queued_event in self
+            .events
+            .values_mut()
+            .filter(|queued_event| !queued_event.is_dead() && is_requested(queued_event.lane.into()))
         {
             if leased_events.len() == limit {
                 break;
@@ -193,23 +194,30 @@ impl Queue {
 
     /// Applies the outcome of a leased event. Returns false if the lease is no longer valid.
     pub(super) fn settle(&mut self, settlement: v1::Settlement, now_ms: u64) -> bool {
-        let is_match = |queued_event: &QueuedEvent| queued_event.lease_token == settlement.lease && !queued_event.is_dead();
+        let is_match = |queued_event: &QueuedEvent| {
+            queued_event.lease_token == settlement.lease && !queued_event.is_dead()
+        };
         let matching_event = self.events.iter_mut().find(|(_, queued_event)| is_match(queued_event));
-        let Some((&id, queued_event)) = matching_event.filter(|_| !settlement.lease.is_empty()) else { return false };
+        let Some((&id, queued_event)) = matching_event.filter(|_| !settlement.lease.is_empty()) else {
+            return false;
+        };
         let lease = std::mem::take(&mut queued_event.lease_token);
         match settlement.outcome {
             Some(Outcome::Done(_)) | None => {
                 self.events.remove(&id);
             }
             Some(Outcome::ExtendMs(extension_ms)) => {
-                (queued_event.lease_token, queued_event.state) = (lease, DeliveryState::Leased { expires_at_ms: now_ms + extension_ms });
+                (queued_event.lease_token, queued_event.state) =
+                    (lease, DeliveryState::Leased { expires_at_ms: now_ms + extension_ms });
             }
             Some(Outcome::GiveBack(nack)) if nack.untried => {
                 queued_event.tries -= 1;
-                queued_event.state = DeliveryState::Waiting { available_at_ms: now_ms + nack.delay_ms.unwrap_or(0) };
+                queued_event.state =
+                    DeliveryState::Waiting { available_at_ms: now_ms + nack.delay_ms.unwrap_or(0) };
             }
             Some(Outcome::GiveBack(nack)) => {
-                let backoff_ms = self.settings.retry_after_ms.saturating_mul(1 << (queued_event.tries - 1).min(20));
+                let backoff_ms =
+                    self.settings.retry_after_ms.saturating_mul(1 << (queued_event.tries - 1).min(20));
                 let delay = nack.delay_ms.unwrap_or(backoff_ms.min(MAX_DELAY_MS));
                 self.record_failure(id, nack.reason, Some(now_ms + delay));
             }
@@ -223,7 +231,9 @@ impl Queue {
         let Some(queued_event) = self.events.get_mut(&id) else { return };
         queued_event.last_failure_reason = reason;
         queued_event.state = match retry_at_ms {
-            Some(available_at_ms) if queued_event.tries < self.settings.max_tries => DeliveryState::Waiting { available_at_ms },
+            Some(available_at_ms) if queued_event.tries < self.settings.max_tries => {
+                DeliveryState::Waiting { available_at_ms }
+            }
             _ => {
                 self.dead_letters.push(DeadLetter {
                     lane: queued_event.lane,
@@ -253,8 +263,10 @@ impl Queue {
 
     /// Reports an event's state in the queue and the reason for it.
     pub(super) fn explain(&self, lane: Lane, offset: Offset, now_ms: u64) -> v1::GetQueuedEventResponse {
-        let is_match = |queued_event: &QueuedEvent| queued_event.lane == lane && queued_event.event.offset == offset.0;
-        let Some((id, queued_event)) = self.events.iter().find(|(_, queued_event)| is_match(queued_event)) else {
+        let is_match =
+            |queued_event: &QueuedEvent| queued_event.lane == lane && queued_event.event.offset == offset.0;
+        let Some((id, queued_event)) = self.events.iter().find(|(_, queued_event)| is_match(queued_event))
+        else {
             let is_ingested = offset < self.cursor.next(ORIGIN, lane.partition);
             let state = if is_ingested { EventState::Done } else { EventState::Unspecified };
             return v1::GetQueuedEventResponse { state: state.into(), ..Default::default() };
@@ -266,7 +278,8 @@ impl Queue {
         };
         let is_earlier = |other: &QueuedEvent| !other.is_dead() && other.event.key == queued_event.event.key;
         let blocking_event = self.events.range(..*id).map(|(_, other)| other).find(|other| is_earlier(other));
-        let blocking_event = blocking_event.filter(|_| self.settings.ordered_by_key && queued_event.event.key.is_some());
+        let blocking_event =
+            blocking_event.filter(|_| self.settings.ordered_by_key && queued_event.event.key.is_some());
         match &queued_event.state {
             DeliveryState::Dead => v1::GetQueuedEventResponse { state: EventState::Dead.into(), ..response },
             DeliveryState::Leased { expires_at_ms } => v1::GetQueuedEventResponse {
@@ -275,11 +288,13 @@ impl Queue {
                 until_ms: *expires_at_ms,
                 ..response
             },
-            DeliveryState::Waiting { available_at_ms } if *available_at_ms > now_ms => v1::GetQueuedEventResponse {
-                state: EventState::Delayed.into(),
-                until_ms: *available_at_ms,
-                ..response
-            },
+            DeliveryState::Waiting { available_at_ms } if *available_at_ms > now_ms => {
+                v1::GetQueuedEventResponse {
+                    state: EventState::Delayed.into(),
+                    until_ms: *available_at_ms,
+                    ..response
+                }
+            }
             DeliveryState::Waiting { .. } => match blocking_event {
                 None => v1::GetQueuedEventResponse { state: EventState::Waiting.into(), ..response },
                 Some(other) => v1::GetQueuedEventResponse {
@@ -296,8 +311,10 @@ impl Queue {
     pub(super) fn redrive(&mut self, limit: u32, now_ms: u64) -> u32 {
         let limit = if limit == 0 { usize::MAX } else { limit as usize };
         let mut redriven_count = 0;
-        for queued_event in self.events.values_mut().filter(|queued_event| queued_event.is_dead()).take(limit) {
-            (queued_event.tries, queued_event.state) = (0, DeliveryState::Waiting { available_at_ms: now_ms });
+        for queued_event in self.events.values_mut().filter(|queued_event| queued_event.is_dead()).take(limit)
+        {
+            (queued_event.tries, queued_event.state) =
+                (0, DeliveryState::Waiting { available_at_ms: now_ms });
             queued_event.lease_token = Bytes::new();
             redriven_count += 1;
         }
@@ -313,7 +330,8 @@ impl Queue {
     }
 
     pub(super) fn ensure_no_leases(&self) -> Result<(), ApiError> {
-        let is_leased = |queued_event: &QueuedEvent| matches!(queued_event.state, DeliveryState::Leased { .. });
+        let is_leased =
+            |queued_event: &QueuedEvent| matches!(queued_event.state, DeliveryState::Leased { .. });
         if self.events.values().any(is_leased) {
             return Err(ApiError::new(Reason::GroupInUse, "the queue has events leased to workers"));
         }
@@ -331,7 +349,9 @@ impl Queue {
             match queued_event.state {
                 DeliveryState::Dead => counts.dead += 1,
                 DeliveryState::Leased { .. } => counts.leased += 1,
-                DeliveryState::Waiting { available_at_ms } => counts.delayed += u64::from(available_at_ms > now_ms),
+                DeliveryState::Waiting { available_at_ms } => {
+                    counts.delayed += u64::from(available_at_ms > now_ms)
+                }
             }
         }
         let unfinished_count = self.events.values().filter(|queued_event| !queued_event.is_dead()).count();

@@ -212,8 +212,10 @@ impl State {
         let hlc = self.hlc.tick(Timestamp(now_ms));
         let stream_ref = request.stream.as_ref();
         self.stream_with_id(stream_ref, request.stream_id)?;
-        if let Some(required_regions) =
-            request.durability.map(|durability| durability.regions).filter(|required_regions| *required_regions > 1)
+        if let Some(required_regions) = request
+            .durability
+            .map(|durability| durability.regions)
+            .filter(|required_regions| *required_regions > 1)
         {
             let message = format!("{required_regions} regions are required, but the fake bus has only one");
             return Err(ApiError::new(Reason::DurabilityUnavailable, message));
@@ -351,7 +353,11 @@ impl State {
     }
 
     /// Lists the groups and queues of one stream, or of all.
-    pub(super) fn list_groups(&mut self, stream_ref: Option<&v1::StreamRef>, now_ms: u64) -> Vec<v1::GroupSummary> {
+    pub(super) fn list_groups(
+        &mut self,
+        stream_ref: Option<&v1::StreamRef>,
+        now_ms: u64,
+    ) -> Vec<v1::GroupSummary> {
         let is_selected = |row: &v1::Stream| {
             stream_ref.is_none_or(|stream_ref| stream_ref.stream.is_empty())
                 || row.name.as_ref() == stream_ref
@@ -478,9 +484,11 @@ impl State {
         // With hooks, leases never expire, so that a slow test sees no redelivery.
         queue.sync(stream, if self.hooks.is_some() { 0 } else { now_ms });
         let result = action(queue);
-        let (dead_letters, dead_letter_stream) = (queue.take_dead_letters(), queue.settings.dead_letters.clone());
+        let (dead_letters, dead_letter_stream) =
+            (queue.take_dead_letters(), queue.settings.dead_letters.clone());
         if !dead_letters.is_empty() {
-            let dead_letter_stream = v1::StreamRef { stream: dead_letter_stream, ..stream_ref.cloned().unwrap_or_default() };
+            let dead_letter_stream =
+                v1::StreamRef { stream: dead_letter_stream, ..stream_ref.cloned().unwrap_or_default() };
             self.publish_dead_letters((name, dead_letter_stream), dead_letters, now_ms)?;
         }
         Ok(result)

@@ -42,8 +42,12 @@ struct ProducerSession {
 
 impl LaneLog {
     fn append(&mut self, batch: Bytes, event_count: u32, hlc: Hlc) {
-        let stored_batch =
-            StoredBatch { base_offset: self.end_offset, event_count, hlc, bytes: stamped(batch, self.end_offset, LogEpoch(1)) };
+        let stored_batch = StoredBatch {
+            base_offset: self.end_offset,
+            event_count,
+            hlc,
+            bytes: stamped(batch, self.end_offset, LogEpoch(1)),
+        };
         self.end_offset = stored_batch.end_offset();
         self.batches.push(stored_batch);
     }
@@ -54,7 +58,10 @@ impl LaneLog {
         if sequence != Sequence::ZERO && !self.sessions.contains_key(&id) {
             return Err(ApiError::new(Reason::ProducerExpired, "the producer's session has expired"));
         }
-        let session = self.sessions.entry(id).or_insert(ProducerSession { next_sequence: sequence, recent_batches: VecDeque::new() });
+        let session = self
+            .sessions
+            .entry(id)
+            .or_insert(ProducerSession { next_sequence: sequence, recent_batches: VecDeque::new() });
         if sequence != session.next_sequence {
             let message = format!("expected sequence {}, but received {sequence}", session.next_sequence);
             return Err(ApiError::new(Reason::OutOfSequence, message));
@@ -142,7 +149,10 @@ impl Stream {
                     let view = BatchView::new(&stored_batch.bytes);
                     view.is_ok_and(|view| view.max_timestamp().unsigned_abs() >= time.0)
                 };
-                log.batches.iter().find(reaches_time).map_or(log.end_offset, |stored_batch| stored_batch.base_offset)
+                log.batches
+                    .iter()
+                    .find(reaches_time)
+                    .map_or(log.end_offset, |stored_batch| stored_batch.base_offset)
             })),
             StartFrom::Cursor(cursor) if cursor.stream == self.id() => Ok(cursor.clone()),
             StartFrom::Cursor(cursor) => {
@@ -193,7 +203,11 @@ impl Stream {
             regions: vec![REGION_NAME.to_owned()],
             missing_regions: 0,
         };
-        Ok(v1::PublishedBatch { first: Some(first), events: info.events, duplicate: original_position.is_some() })
+        Ok(v1::PublishedBatch {
+            first: Some(first),
+            events: info.events,
+            duplicate: original_position.is_some(),
+        })
     }
 
     /// Returns the earliest stored batch after `read_cursor` and advances the cursor past it. An empty `partitions`
@@ -205,11 +219,13 @@ impl Stream {
             .filter(|((partition, _), _)| partitions.is_empty() || partitions.contains(&partition.0));
         let candidates = logs.filter_map(|(&(partition, origin), log)| {
             let next_offset = read_cursor.next(origin, partition);
-            let stored_batch =
-                log.batches.get(log.batches.partition_point(|stored_batch| stored_batch.end_offset() <= next_offset))?;
+            let stored_batch = log
+                .batches
+                .get(log.batches.partition_point(|stored_batch| stored_batch.end_offset() <= next_offset))?;
             Some((Lane { stream: self.id(), partition, origin }, next_offset, stored_batch))
         });
-        let (lane, next_offset, stored_batch) = candidates.min_by_key(|(.., stored_batch)| stored_batch.hlc)?;
+        let (lane, next_offset, stored_batch) =
+            candidates.min_by_key(|(.., stored_batch)| stored_batch.hlc)?;
         read_cursor.set(lane.origin, lane.partition, stored_batch.end_offset());
         Some(stored_batch.to_batch(lane, next_offset))
     }
@@ -232,7 +248,8 @@ impl Stream {
         let mut lanes = BTreeMap::new();
         for (&(partition, origin), log) in &self.logs {
             let lane = Lane { stream: self.id(), partition, origin };
-            let batches = log.batches.iter().map(|stored_batch| stored_batch.to_batch(lane, stored_batch.base_offset));
+            let batches =
+                log.batches.iter().map(|stored_batch| stored_batch.to_batch(lane, stored_batch.base_offset));
             lanes.insert((partition, origin), batches.collect());
         }
         lanes
@@ -243,7 +260,9 @@ impl Stream {
         let stream = self.id();
         for (&(partition, origin), log) in &mut self.logs {
             let lane = Lane { stream, partition, origin };
-            for stored_batch in log.batches.iter_mut().filter(|stored_batch| filter(lane, stored_batch.base_offset)) {
+            for stored_batch in
+                log.batches.iter_mut().filter(|stored_batch| filter(lane, stored_batch.base_offset))
+            {
                 let mut bytes = stored_batch.bytes.to_vec();
                 bytes[stored_batch.bytes.len() - 1] ^= 1;
                 stored_batch.bytes = bytes.into();

@@ -59,7 +59,8 @@ impl FakeBus {
 
     /// Appends a batch of any origin, as a mirror does. Does not wake readers; [`Self::hooks`] does.
     pub fn mirror(&self, stream: &str, lane: (Partition, Origin), batch: Bytes) -> Result<(), ApiError> {
-        self.region.with_state(|state, now| state.append_mirrored(Some(&stream_ref(stream)), lane, batch, now))
+        self.region
+            .with_state(|state, now| state.append_mirrored(Some(&stream_ref(stream)), lane, batch, now))
     }
 
     /// Returns a stream and all its batches.

@@ -298,7 +298,8 @@ impl GroupConsumer {
 
     /// Opens a reader for the member's current partitions and positions.
     fn open_reader(&mut self) -> Result<(), GroupError> {
-        let (plan, version) = self.session.with_member(|member, _| (member.read_plan(), member.plan_version()));
+        let (plan, version) =
+            self.session.with_member(|member, _| (member.read_plan(), member.plan_version()));
         self.reader = None;
         if let Some(ReadPlan { start_cursor, partitions, stream_partition_count }) = plan {
             let options = ConsumerOptions {
@@ -306,9 +307,12 @@ impl GroupConsumer {
                 credit_bytes: self.options.credit_bytes,
                 ..ConsumerOptions::default()
             };
-            let reader =
-                self.client.consumer(&self.stream, options)?.with_assigned_partition_count(stream_partition_count);
-            self.reader = Some(reader.only_partitions(partitions).with_stall_reporter(self.stall_reporter.clone()));
+            let reader = self
+                .client
+                .consumer(&self.stream, options)?
+                .with_assigned_partition_count(stream_partition_count);
+            self.reader =
+                Some(reader.only_partitions(partitions).with_stall_reporter(self.stall_reporter.clone()));
         } else {
             self.stall_reporter.report(Vec::new());
         }

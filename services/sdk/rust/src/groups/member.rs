@@ -280,12 +280,14 @@ impl Member {
             return now + IDLE_WAKEUP_INTERVAL;
         }
         let heartbeat_deadline = (!self.heartbeat_in_flight).then_some(self.next_heartbeat_at);
-        let session_deadline = self.session_renewed_at.map(|renewed_at| renewed_at + self.config.session_timeout);
+        let session_deadline =
+            self.session_renewed_at.map(|renewed_at| renewed_at + self.config.session_timeout);
         // If the application is waiting, count from now, because it may receive an event immediately.
         let poll_deadline = Some(self.busy_since.unwrap_or(now) + self.config.max_poll_interval);
         let auto_commits = self.config.commit_interval.is_some() && !self.is_committing;
         let commit_deadline = auto_commits.then_some(self.next_commit_at.max(self.commit_retry_at));
-        let release_deadline = (self.has_finished_partitions() && !self.is_committing).then_some(self.commit_retry_at);
+        let release_deadline =
+            (self.has_finished_partitions() && !self.is_committing).then_some(self.commit_retry_at);
         [heartbeat_deadline, session_deadline, poll_deadline, commit_deadline, release_deadline]
             .into_iter()
             .flatten()
@@ -329,7 +331,8 @@ impl Member {
         let (mut newly_assigned, mut newly_revoked) = (Vec::new(), Vec::new());
         for row in assignment.partitions {
             if let Some(owned) = self.owned_partitions.get_mut(&row.partition) {
-                (owned.redelivered_before, owned.redelivered_region) = (row.redelivered_before, row.redelivered_region);
+                (owned.redelivered_before, owned.redelivered_region) =
+                    (row.redelivered_before, row.redelivered_region);
                 if row.is_revoked && owned.state == PartitionState::Reading {
                     owned.state = PartitionState::Revoked;
                     newly_revoked.push(row.partition);
@@ -423,7 +426,8 @@ impl Member {
     /// Releases the finished and committed partitions, and makes a heartbeat due immediately.
     fn release_finished(&mut self, now: Instant) {
         let previous_count = self.owned_partitions.len();
-        self.owned_partitions.retain(|_, owned| owned.state != PartitionState::Finished || !owned.is_committed());
+        self.owned_partitions
+            .retain(|_, owned| owned.state != PartitionState::Finished || !owned.is_committed());
         if self.owned_partitions.len() < previous_count {
             (self.heartbeat_in_flight, self.next_heartbeat_at) = (false, now);
         }
@@ -448,7 +452,8 @@ impl Member {
         }
         if outcome == CommitOutcome::Rejected {
             // Release the partitions anyway. Their new owners reprocess the uncommitted events.
-            let finished = self.owned_partitions.values_mut().filter(|owned| owned.state == PartitionState::Finished);
+            let finished =
+                self.owned_partitions.values_mut().filter(|owned| owned.state == PartitionState::Finished);
             finished.flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
                 offsets.committed = offsets.processed;
             });
@@ -459,7 +464,11 @@ impl Member {
 impl OwnedPartition {
     fn new(row: &AssignedPartition, cursor: &Cursor) -> Self {
         let lanes = cursor.lanes().filter(|(lane, _)| lane.partition == row.partition);
-        let offsets = |next_offset| LaneOffsets { delivered: next_offset, processed: next_offset, committed: next_offset };
+        let offsets = |next_offset| LaneOffsets {
+            delivered: next_offset,
+            processed: next_offset,
+            committed: next_offset,
+        };
         Self {
             epoch: row.epoch,
             redelivered_before: row.redelivered_before,
@@ -557,8 +566,10 @@ impl Member {
     /// Records that the application has finished with revoked partitions.
     pub(super) fn finish_revoked(&mut self, partitions: &[Partition]) {
         for partition in partitions {
-            if let Some(owned) =
-                self.owned_partitions.get_mut(partition).filter(|owned| owned.state == PartitionState::Revoked)
+            if let Some(owned) = self
+                .owned_partitions
+                .get_mut(partition)
+                .filter(|owned| owned.state == PartitionState::Revoked)
             {
                 owned.state = PartitionState::Finished;
             }
@@ -583,9 +594,13 @@ impl Member {
 
     /// Pauses or resumes delivery from partitions.
     pub(super) fn set_paused(&mut self, partitions: &[Partition], is_paused: bool) {
-        for partition in partitions.iter().filter(|partition| self.owned_partitions.contains_key(*partition)) {
-            let has_changed =
-                if is_paused { self.paused_partitions.insert(*partition) } else { self.paused_partitions.remove(partition) };
+        for partition in partitions.iter().filter(|partition| self.owned_partitions.contains_key(*partition))
+        {
+            let has_changed = if is_paused {
+                self.paused_partitions.insert(*partition)
+            } else {
+                self.paused_partitions.remove(partition)
+            };
             self.plan_version += u64::from(has_changed);
         }
     }

@@ -90,7 +90,12 @@ impl Fixture {
         self.now += time;
     }
 
-    fn respond(&mut self, heartbeat_id: u64, generation: u64, partitions: &[AssignedPartition]) -> Vec<Effect> {
+    fn respond(
+        &mut self,
+        heartbeat_id: u64,
+        generation: u64,
+        partitions: &[AssignedPartition],
+    ) -> Vec<Effect> {
         self.respond_for_stream(STREAM, heartbeat_id, generation, partitions)
     }
 
@@ -106,8 +111,13 @@ impl Fixture {
             cursor.set(lane(0).origin, row.partition, Offset(10));
         }
         let partitions = rows.to_vec();
-        let assignment =
-            Assignment { generation, partitions, cursor, active_region: String::new(), stream_partition_count: 0 };
+        let assignment = Assignment {
+            generation,
+            partitions,
+            cursor,
+            active_region: String::new(),
+            stream_partition_count: 0,
+        };
         self.step(Input::HeartbeatAcked { heartbeat_id: heartbeat, sent_at: self.now, assignment })
     }
 
@@ -118,12 +128,15 @@ impl Fixture {
     /// Tries to deliver the event before `next_offset`, and returns whether that was allowed.
     fn deliver(&mut self, partition: u32, next_offset: u64) -> bool {
         let version = self.member.plan_version();
-        self.member.record_delivery((lane(partition), Offset(next_offset), Hlc(7)), version, self.now).is_some()
+        self.member
+            .record_delivery((lane(partition), Offset(next_offset), Hlc(7)), version, self.now)
+            .is_some()
     }
 
     fn read_positions(&self) -> Vec<(u32, u64)> {
         let Some(plan) = self.member.read_plan() else { return vec![] };
-        let position = |partition: &Partition| (partition.0, plan.start_cursor.next(lane(0).origin, *partition).0);
+        let position =
+            |partition: &Partition| (partition.0, plan.start_cursor.next(lane(0).origin, *partition).0);
         plan.partitions.iter().map(position).collect()
     }
 
@@ -144,7 +157,10 @@ fn sends_one_heartbeat_at_a_time_with_owned_partitions() {
     assert!(fixture.step(Input::Tick).is_empty(), "not at once, whatever the group does");
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    assert_eq!((heartbeat.generation, heartbeat.long_poll_timeout, heartbeat.is_leaving), (1, SESSION_TIMEOUT / 3, false));
+    assert_eq!(
+        (heartbeat.generation, heartbeat.long_poll_timeout, heartbeat.is_leaving),
+        (1, SESSION_TIMEOUT / 3, false)
+    );
     assert_eq!(heartbeat.owned_epochs, [(Partition(0), 1), (Partition(2), 1)]);
     fixture.advance_clock(SECOND);
     assert!(fixture.step(Input::Tick).is_empty(), "one at a time");
@@ -160,7 +176,8 @@ fn new_assignment_preserves_existing_positions() {
     fixture.respond(heartbeat.id, 2, &[assigned(0, 1), assigned(1, 1)]);
     assert_eq!(fixture.notifications(), [Notification::Assigned(vec![Partition(1)])]);
     assert_eq!(fixture.read_positions(), [(0, 14), (1, 10)]);
-    let late_delivery = fixture.member.record_delivery((lane(0), Offset(15), Hlc(7)), old_version, fixture.now);
+    let late_delivery =
+        fixture.member.record_delivery((lane(0), Offset(15), Hlc(7)), old_version, fixture.now);
     assert_eq!(late_delivery, None, "the subscription from before is over: it comes again on the new one");
 }
 
@@ -169,7 +186,8 @@ fn marks_events_before_owner_failure_as_repeated() {
     let mut fixture = Fixture::joined(&[0]);
     let version = fixture.member.plan_version();
     let redelivery_flags = [3, 4, 5, 6].map(|hlc| {
-        let delivery = fixture.member.record_delivery((lane(0), Offset(10 + hlc), Hlc(hlc)), version, fixture.now);
+        let delivery =
+            fixture.member.record_delivery((lane(0), Offset(10 + hlc), Hlc(hlc)), version, fixture.now);
         delivery.unwrap().may_be_repeated
     });
     assert_eq!(redelivery_flags, [true, true, false, false]);
@@ -205,7 +223,10 @@ fn stops_delivery_when_session_expires_locally() {
     assert!(fixture.pending_commit().is_empty(), "others may have it");
     let heartbeat = fixture.next_heartbeat();
     assert!(heartbeat.generation > 0, "the generation distinguishes it from a replacement process");
-    assert!(heartbeat.owned_epochs.is_empty() && heartbeat.long_poll_timeout == Duration::ZERO, "the member rejoins");
+    assert!(
+        heartbeat.owned_epochs.is_empty() && heartbeat.long_poll_timeout == Duration::ZERO,
+        "the member rejoins"
+    );
     fixture.respond(unanswered_heartbeat.id, 1, &[assigned(0, 1)]);
     assert!(fixture.read_positions().is_empty(), "that answer is too late");
     fixture.respond(heartbeat.id, 3, &[assigned(0, 1)]);

@@ -84,7 +84,8 @@ impl RegionPin {
         if let Some(topology) = cached {
             return Ok(topology);
         }
-        let topology = Arc::new(cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner());
+        let topology =
+            Arc::new(cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner());
         self.topologies.lock().insert(node, Arc::clone(&topology));
         Ok(topology)
     }
@@ -104,7 +105,10 @@ async fn group_scope(
         ..v1::ListGroupsRequest::default()
     };
     let listed_groups = groups(channel).list_groups(request).await?.into_inner().groups;
-    Ok(listed_groups.iter().find(|row| row.group == member.group && !row.is_queue).map(v1::GroupSummary::scope))
+    Ok(listed_groups
+        .iter()
+        .find(|row| row.group == member.group && !row.is_queue)
+        .map(v1::GroupSummary::scope))
 }
 
 fn strip_scheme(endpoint: &str) -> &str {

@@ -359,7 +359,10 @@ fn parse_assignment(response: v1::HeartbeatResponse) -> Result<Assignment, SdkEr
         epoch: row.epoch,
         is_revoked: row.give_up,
         redelivered_before: Hlc(row.repeated_before_hlc),
-        redelivered_region: u16::try_from(row.repeated_region).ok().filter(|region| *region > 0).map(RegionId),
+        redelivered_region: u16::try_from(row.repeated_region)
+            .ok()
+            .filter(|region| *region > 0)
+            .map(RegionId),
     });
     Ok(Assignment {
         generation: response.generation,

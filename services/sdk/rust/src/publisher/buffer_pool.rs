@@ -60,7 +60,10 @@ mod tests {
         let address = acked_batch.as_ptr();
         pool.recycle(acked_batch);
         let reused_buffer = pool.take();
-        assert_eq!((reused_buffer.as_ptr(), reused_buffer.len(), reused_buffer.capacity()), (address, 0, 1000));
+        assert_eq!(
+            (reused_buffer.as_ptr(), reused_buffer.len(), reused_buffer.capacity()),
+            (address, 0, 1000)
+        );
 
         let shared_batch = batch(1000, 900);
         pool.recycle(shared_batch.clone());

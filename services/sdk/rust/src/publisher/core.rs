@@ -31,7 +31,7 @@ use super::durability::DurabilityRequirement;
 use super::error::{PublishError, Stored};
 use super::partition::{BatchState, DroppedBatch, Partition, Session, stored_after_attempts};
 use super::receipt::Waiters;
-use crate::backoff::{exponential_delay, apply_jitter};
+use crate::backoff::{apply_jitter, exponential_delay};
 use crate::client::NodeIndex;
 use crate::fault::{self, Fault};
 use crate::node_errors::NodeErrors;
@@ -120,7 +120,8 @@ struct Connection {
 impl Connection {
     /// Returns when to refresh the leaders if no response arrives.
     fn probe_at(&self) -> Option<Instant> {
-        (self.pending_requests > 0).then(|| self.last_response_at.max(self.last_probe_at) + LEADER_PROBE_AFTER)
+        (self.pending_requests > 0)
+            .then(|| self.last_response_at.max(self.last_probe_at) + LEADER_PROBE_AFTER)
     }
 
     /// Whether requests have been unanswered for at least [`LEADER_PROBE_AFTER`].
@@ -239,7 +240,8 @@ impl<W: Waiters> Core<W> {
         }
         // Only the first queued event wakes the sender, which then takes all of them.
         let is_first_queued = !partition.has_unsequenced();
-        let ticket = partition.push(event, by_key, waiter, &mut self.buffer_pool).map_err(PublishError::Event)?;
+        let ticket =
+            partition.push(event, by_key, waiter, &mut self.buffer_pool).map_err(PublishError::Event)?;
         let wake_node = is_first_queued.then(|| partition.target_node());
         let is_blocked = is_first_queued && !partition.is_ready(now, self.session.as_ref());
         if self.pending_events == 0 {
@@ -299,8 +301,10 @@ impl<W: Waiters> Core<W> {
             return Vec::new();
         }
         let ready_partitions = self.partitions.iter().filter(|p| p.is_ready(now, self.session.as_ref()));
-        let mut nodes: Vec<NodeIndex> =
-            ready_partitions.map(Partition::target_node).filter(|node| !self.connections.contains_key(node)).collect();
+        let mut nodes: Vec<NodeIndex> = ready_partitions
+            .map(Partition::target_node)
+            .filter(|node| !self.connections.contains_key(node))
+            .collect();
         nodes.sort_unstable();
         nodes.dedup();
         nodes
@@ -308,7 +312,8 @@ impl<W: Waiters> Core<W> {
 
     /// Whether [`Core::next_request`] would return a request for `node`.
     pub(crate) fn can_send(&self, now: Instant, node: NodeIndex) -> bool {
-        let is_ready_for_node = |p: &Partition<W>| p.target_node() == node && p.is_ready(now, self.session.as_ref());
+        let is_ready_for_node =
+            |p: &Partition<W>| p.target_node() == node && p.is_ready(now, self.session.as_ref());
         self.fatal_error.is_none()
             && self.connections.contains_key(&node)
             && self.partitions.iter().any(is_ready_for_node)
@@ -369,7 +374,8 @@ impl<W: Waiters> Core<W> {
     // Connections.
 
     pub(crate) fn on_connected(&mut self, now: Instant, node: NodeIndex) {
-        self.connections.insert(node, Connection { pending_requests: 0, last_response_at: now, last_probe_at: now });
+        self.connections
+            .insert(node, Connection { pending_requests: 0, last_response_at: now, last_probe_at: now });
     }
 
     pub(crate) fn on_disconnected(&mut self, node: NodeIndex, fault: Option<&Fault>) {
@@ -392,8 +398,10 @@ impl<W: Waiters> Core<W> {
 
     /// Decrements the send count of the batches in flight to `node`, because their requests never reached it.
     pub(crate) fn mark_never_sent(&mut self, node: NodeIndex) {
-        for attempt in
-            self.in_flight_requests.values_mut().filter(|attempt| attempt.node == node && !attempt.is_abandoned)
+        for attempt in self
+            .in_flight_requests
+            .values_mut()
+            .filter(|attempt| attempt.node == node && !attempt.is_abandoned)
         {
             // Mark the request so that its batch's send count is not decremented twice.
             attempt.is_abandoned = true;
@@ -462,7 +470,8 @@ impl<W: Waiters> Core<W> {
         // Count the response even if its batch has already failed, so that the partition stops waiting for it.
         partition.on_response();
         self.needs_wake |= partition.target_node() != node;
-        let Some(batch) = partition.sequenced_batches.iter_mut().find(|batch| batch.sequence == sequence) else {
+        let Some(batch) = partition.sequenced_batches.iter_mut().find(|batch| batch.sequence == sequence)
+        else {
             return;
         };
         let BatchState::Sent { was_oldest } = batch.state else { return };
@@ -542,8 +551,11 @@ impl<W: Waiters> Core<W> {
     /// Resends a partition's batches after a backoff.
     fn schedule_retry(&mut self, now: Instant, index: usize, retry_after: Option<Duration>, text: String) {
         let partition = &mut self.partitions[index];
-        let delay =
-            exponential_delay(self.settings.min_backoff, self.settings.max_backoff, partition.consecutive_rejections);
+        let delay = exponential_delay(
+            self.settings.min_backoff,
+            self.settings.max_backoff,
+            partition.consecutive_rejections,
+        );
         partition.consecutive_rejections = partition.consecutive_rejections.saturating_add(1);
         let delay = apply_jitter(delay, &mut self.rng).max(retry_after.unwrap_or_default());
         partition.schedule_resend(now + delay);
@@ -578,11 +590,16 @@ impl<W: Waiters> Core<W> {
         if self.fatal_error.is_some() {
             return None;
         }
-        let progress_deadline = (self.pending_events > 0).then(|| self.last_progress_at + self.settings.progress_timeout);
+        let progress_deadline =
+            (self.pending_events > 0).then(|| self.last_progress_at + self.settings.progress_timeout);
         let probe_deadline = self.connections.values().filter_map(Connection::probe_at).min();
         let pause_deadline = self.partitions.iter().filter_map(Partition::wakes_at).min();
-        let old_leader_deadline =
-            self.partitions.iter().filter_map(Partition::target_changed_at).min().map(|at| at + OLD_LEADER_GRACE);
+        let old_leader_deadline = self
+            .partitions
+            .iter()
+            .filter_map(Partition::target_changed_at)
+            .min()
+            .map(|at| at + OLD_LEADER_GRACE);
         [progress_deadline, probe_deadline, pause_deadline, old_leader_deadline].into_iter().flatten().min()
     }
 
@@ -610,8 +627,13 @@ impl<W: Waiters> Core<W> {
             .map(|batch| u64::from(batch.event_count))
             .sum();
         let last = self.node_errors.best_message().unwrap_or("no response").to_owned();
-        let error =
-            PublishError::Stalled { waited, events: self.pending_events, sent, last, stored: Stored::Unknown };
+        let error = PublishError::Stalled {
+            waited,
+            events: self.pending_events,
+            sent,
+            last,
+            stored: Stored::Unknown,
+        };
         self.fail_all(now, error);
     }
 
@@ -650,13 +672,15 @@ impl<W: Waiters> Core<W> {
         for index in 0..self.partitions.len() {
             for DroppedBatch { waiters, event_count, attempts } in self.partitions[index].drop_all(now) {
                 let error = match error.clone() {
-                    PublishError::Stalled { waited, events: event_count, sent, last, .. } => PublishError::Stalled {
-                        waited,
-                        events: event_count,
-                        sent,
-                        last,
-                        stored: stored_after_attempts(attempts),
-                    },
+                    PublishError::Stalled { waited, events: event_count, sent, last, .. } => {
+                        PublishError::Stalled {
+                            waited,
+                            events: event_count,
+                            sent,
+                            last,
+                            stored: stored_after_attempts(attempts),
+                        }
+                    }
                     error if error.stored() == Stored::No && attempts > 0 => {
                         PublishError::Abandoned { earlier: Arc::clone(&earlier), stored: Stored::Unknown }
                     }

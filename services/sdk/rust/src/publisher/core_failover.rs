@@ -65,7 +65,8 @@ fn failover_resends_in_doubt_events_if_duplicates_allowed() {
 
 #[test]
 fn quota_rejection_is_in_doubt_only_after_earlier_attempt() {
-    let quota_fault = Fault::Retry { retry_after: None, reason: Some(Reason::QuotaExceeded), text: String::new() };
+    let quota_fault =
+        Fault::Retry { retry_after: None, reason: Some(Reason::QuotaExceeded), text: String::new() };
     for (first_fault, expected_failures) in [(&quota_fault, 0), (&Fault::transport("connection reset"), 1)] {
         let mut fixture = Harness::ready();
         _ = fixture.push_event();
@@ -129,7 +130,8 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
         let mut rng = StdRng::seed_from_u64(seed);
         let (partitions, allow_duplicates) = (rng.random_range(1..4), seed % 2 == 0);
         let mut fixture = Harness::new(partitions, rng.random_range(1..400));
-        let (mut regions, mut current_region) = ([FakeServer::new(partitions), FakeServer::new(partitions)], 0);
+        let (mut regions, mut current_region) =
+            ([FakeServer::new(partitions), FakeServer::new(partitions)], 0);
         let mut in_flight_requests: VecDeque<PublishBatchesRequest> = VecDeque::new();
         // Requests still in flight to a region from which no response will return.
         let mut orphaned_requests: VecDeque<(usize, PublishBatchesRequest)> = VecDeque::new();
@@ -164,7 +166,8 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
                     }
                 }
                 roll @ 11..13 if connected && rng.random_bool(0.1) => {
-                    orphaned_requests.extend(in_flight_requests.drain(..).map(|request| (current_region, request)));
+                    orphaned_requests
+                        .extend(in_flight_requests.drain(..).map(|request| (current_region, request)));
                     responses.clear();
                     if roll == 11 && should_fail_over {
                         fixture.core.switch_region(fixture.now, allow_duplicates);
@@ -210,5 +213,8 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
             unknown_outcomes += usize::from(error.is_some());
         }
     }
-    assert!(duplicates > 0 && unknown_outcomes > 0, "{duplicates} came twice, and of {unknown_outcomes} nobody knows");
+    assert!(
+        duplicates > 0 && unknown_outcomes > 0,
+        "{duplicates} came twice, and of {unknown_outcomes} nobody knows"
+    );
 }

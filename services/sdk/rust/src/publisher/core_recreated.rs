@@ -123,7 +123,9 @@ fn handles_new_stream_with_different_partition_count() {
         fixture.start_session();
         fixture.advance(Duration::ZERO);
         let resent_requests = fixture.send();
-        assert!(resent_requests.iter().all(|request| request.stream_id == 9 && request.partition < partitions));
+        assert!(
+            resent_requests.iter().all(|request| request.stream_id == 9 && request.partition < partitions)
+        );
         resent_requests.iter().for_each(|request| fixture.ack(request, 0));
         let outcomes = fixture.take_outcomes();
         assert_eq!(outcomes.len(), 2);
@@ -169,8 +171,10 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
         let mut rng = StdRng::seed_from_u64(seed);
         let partitions = rng.random_range(1..4);
         let mut fixture = Harness::new(partitions, rng.random_range(1..400));
-        let (mut old_stream, mut new_stream, mut is_recreated) = (FakeServer::new(partitions), FakeServer::new(partitions), false);
-        let (mut in_flight_requests, mut orphaned_requests, mut responses) = (VecDeque::new(), VecDeque::new(), Vec::new());
+        let (mut old_stream, mut new_stream, mut is_recreated) =
+            (FakeServer::new(partitions), FakeServer::new(partitions), false);
+        let (mut in_flight_requests, mut orphaned_requests, mut responses) =
+            (VecDeque::new(), VecDeque::new(), Vec::new());
         let mut results: HashMap<u64, Option<Stored>> = HashMap::new();
         let (total_events, mut connected, mut steps) = (80, false, 0);
         let events_before_recreation = rng.random_range(1..total_events);

@@ -72,7 +72,9 @@ fn remaps_rejected_and_queued_events_in_order() {
     fixture.start_session();
     let sent_requests = fixture.send();
     let key_partition = partition_for_key(format!("key{key}").as_bytes(), 8).0;
-    assert!(sent_requests.iter().all(|request| (request.partition, request.partitions) == (key_partition, 8)));
+    assert!(
+        sent_requests.iter().all(|request| (request.partition, request.partitions) == (key_partition, 8))
+    );
     for request in &sent_requests {
         let result = server.append(request);
         fixture.core.on_response(fixture.now, response(request, result, 8));
@@ -98,8 +100,13 @@ fn partition_increase_keeps_explicit_partitions_and_allows_new_ones() {
     };
     push(&mut fixture, 1).unwrap();
     let sent_requests = fixture.send();
-    assert_eq!((sent_requests[0].partition, sent_requests[0].partitions), (1, 0), "it stands, however many there are");
-    let no_such_partition = PublishError::NoSuchPartition { partition: meridian_types::Partition(5), partitions: 2 };
+    assert_eq!(
+        (sent_requests[0].partition, sent_requests[0].partitions),
+        (1, 0),
+        "it stands, however many there are"
+    );
+    let no_such_partition =
+        PublishError::NoSuchPartition { partition: meridian_types::Partition(5), partitions: 2 };
     assert_eq!(push(&mut fixture, 5), Err(no_such_partition));
     fixture.core.on_partition_count(fixture.now, 8);
     push(&mut fixture, 5).unwrap();
@@ -133,7 +140,8 @@ fn resends_later_batch_after_partitions_changed_error() {
     fixture.core.on_response(fixture.now, response(&sent_requests[0], Err(Reason::PartitionsChanged), 2));
     fixture.start_session();
     let numbers = |sent_requests: Vec<PublishBatchesRequest>| {
-        let mut event_numbers: Vec<u64> = sent_requests.iter().flat_map(|request| decode_request(request).2).collect();
+        let mut event_numbers: Vec<u64> =
+            sent_requests.iter().flat_map(|request| decode_request(request).2).collect();
         event_numbers.sort_unstable();
         event_numbers
     };
@@ -150,7 +158,8 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
         let partitions = rng.random_range(1..4);
         let mut fixture = Harness::new(partitions, rng.random_range(1..400));
         let mut server = FakeServer::new(partitions);
-        let (mut in_flight_requests, mut orphaned_requests, mut responses) = (VecDeque::new(), VecDeque::new(), Vec::new());
+        let (mut in_flight_requests, mut orphaned_requests, mut responses) =
+            (VecDeque::new(), VecDeque::new(), Vec::new());
         let mut positions: HashMap<u64, (u32, u64)> = HashMap::new();
         // The events that name an explicit partition.
         let mut explicit_partition: HashMap<u64, u32> = HashMap::new();
@@ -181,16 +190,18 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                             server.append(&request)
                         };
                         // The responding node may not know of all partitions, but rejections always report them.
-                        let reported_partitions = if result == Err(Reason::PartitionsChanged) || rng.random_bool(0.5) {
-                            server.partitions
-                        } else {
-                            partitions
-                        };
+                        let reported_partitions =
+                            if result == Err(Reason::PartitionsChanged) || rng.random_bool(0.5) {
+                                server.partitions
+                            } else {
+                                partitions
+                            };
                         responses.push((request, result, reported_partitions));
                     }
                 }
                 8..10 if !responses.is_empty() => {
-                    let (request, result, reported_partitions) = responses.remove(rng.random_range(0..responses.len()));
+                    let (request, result, reported_partitions) =
+                        responses.remove(rng.random_range(0..responses.len()));
                     fixture.core.on_response(fixture.now, response(&request, result, reported_partitions));
                 }
                 10 if connected && rng.random_bool(0.3) => {
@@ -245,7 +256,10 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                 "seed {seed}: event {number} of {partition_count}"
             );
             let previous_event = last_event_by_key.insert((key, position), number);
-            assert!(previous_event < Some(number), "seed {seed}: {previous_event:?} is stored before {number}");
+            assert!(
+                previous_event < Some(number),
+                "seed {seed}: {previous_event:?} is stored before {number}"
+            );
         }
         assert!(positions.is_empty(), "seed {seed}: not stored: {positions:?}");
     }

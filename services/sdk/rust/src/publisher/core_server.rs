@@ -40,8 +40,9 @@ impl FakeServer {
         let (partition, events) = (request.partition, event_numbers.len() as i32);
         assert!(partition < self.partitions && request.partitions <= self.partitions);
         let producer_state = self.producers.get(&(producer, partition));
-        let original_batch = producer_state
-            .and_then(|(_, recent_batches)| recent_batches.iter().find(|(s, e, _)| (*s, *e) == (sequence, events)));
+        let original_batch = producer_state.and_then(|(_, recent_batches)| {
+            recent_batches.iter().find(|(s, e, _)| (*s, *e) == (sequence, events))
+        });
         if let Some((.., offset)) = original_batch {
             return Ok((*offset, true));
         }

@@ -134,7 +134,11 @@ impl Harness {
     }
 
     fn take_acked_events(&mut self) -> Vec<u64> {
-        self.take_outcomes().into_iter().filter(|(_, error)| error.is_none()).map(|(event, _)| event).collect()
+        self.take_outcomes()
+            .into_iter()
+            .filter(|(_, error)| error.is_none())
+            .map(|(event, _)| event)
+            .collect()
     }
 }
 
@@ -445,7 +449,8 @@ fn rejects_only_the_event_that_exceeds_a_limit() {
     let result = harness.core.push(harness.now, &event, None, 9);
     assert!(matches!(result, Err(PublishError::Event(_))), "{result:?}");
     let small_event = Event { value: None, timestamp: Timestamp(1), ..Event::default() };
-    let missing_partition_result = harness.core.push(harness.now, &small_event, Some(meridian_types::Partition(1)), 9);
+    let missing_partition_result =
+        harness.core.push(harness.now, &small_event, Some(meridian_types::Partition(1)), 9);
     assert!(matches!(missing_partition_result, Err(PublishError::NoSuchPartition { partitions: 1, .. })));
     assert_eq!(harness.core.pending_events(), 0);
     assert!(!harness.core.can_send(harness.now, NODE), "nothing is to be sent");
@@ -508,7 +513,10 @@ fn switches_leader_after_in_flight_requests_complete() {
     harness.advance(Duration::from_millis(100));
     let new_leader_requests = harness.send_to(OTHER_NODE);
     assert_eq!(sequences(&new_leader_requests), [1, 2, 3]);
-    assert_eq!((&new_leader_requests[0].batch, &new_leader_requests[1].batch), (&old_leader_requests[1].batch, &old_leader_requests[2].batch));
+    assert_eq!(
+        (&new_leader_requests[0].batch, &new_leader_requests[1].batch),
+        (&old_leader_requests[1].batch, &old_leader_requests[2].batch)
+    );
     assert!(harness.core.is_unneeded(NODE));
     new_leader_requests.iter().zip(1..).for_each(|(request, offset)| harness.ack(request, offset));
     assert_eq!(harness.take_acked_events(), [0, 1, 2, 3]);

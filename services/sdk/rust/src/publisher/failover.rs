@@ -80,8 +80,13 @@ impl Client {
     ) -> Result<Publisher, PublishError> {
         let Failover { regions, timeout, republish } = failover;
         let clients = std::iter::once(self.clone()).chain(regions).collect();
-        let mut regions =
-            FailoverRegions { stream: stream.to_owned(), clients, current_index: 0, failover_timeout: timeout, republish };
+        let mut regions = FailoverRegions {
+            stream: stream.to_owned(),
+            clients,
+            current_index: 0,
+            failover_timeout: timeout,
+            republish,
+        };
         let target = regions.nearest_reachable().await?;
         regions.switch_to(target);
         Publisher::start(regions, target, options).await
@@ -111,7 +116,8 @@ impl RegionTarget {
     /// Creates the target for the region at this index in the publisher's list of clients.
     pub(super) fn new(region_index: usize, stream_row: &v1::Stream) -> Self {
         let partitions = stream_row.settings.as_ref().map_or(0, |settings| settings.partitions);
-        let max_event_bytes = stream_row.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
+        let max_event_bytes =
+            stream_row.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
         Self { region_index, stream_id: StreamId(stream_row.id), partitions, max_event_bytes }
     }
 }
@@ -167,11 +173,18 @@ impl FailoverRegions {
     /// precedence.
     pub(super) fn probe(&self, include_current: bool) -> BoxFuture<'static, ProbeResult> {
         let (current_client, stream) = (self.client().clone(), self.stream.clone());
-        let other_regions: Vec<(usize, Client)> =
-            self.clients.iter().cloned().enumerate().filter(|(region, _)| *region != self.current_index).collect();
+        let other_regions: Vec<(usize, Client)> = self
+            .clients
+            .iter()
+            .cloned()
+            .enumerate()
+            .filter(|(region, _)| *region != self.current_index)
+            .collect();
         let probe = async move {
             let (is_current_reachable, reachable_region) = futures::join!(
-                async { include_current && with_probe_timeout(current_client.admin().topology()).await.is_some() },
+                async {
+                    include_current && with_probe_timeout(current_client.admin().topology()).await.is_some()
+                },
                 first_reachable(&other_regions, &stream)
             );
             match reachable_region {
@@ -214,7 +227,8 @@ async fn with_probe_timeout<T>(request: impl Future<Output = Result<T, SdkError>
 /// Returns the first reachable region in `other_regions`, after its partition leaders are known.
 async fn first_reachable(other_regions: &[(usize, Client)], stream: &str) -> Option<RegionTarget> {
     for (region, client) in other_regions {
-        let Some(stream_row) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await else {
+        let Some(stream_row) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await
+        else {
             continue;
         };
         let target = RegionTarget::new(*region, &stream_row);

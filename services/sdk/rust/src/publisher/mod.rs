@@ -31,7 +31,7 @@ use self::durability::DurabilityRequirement;
 pub use self::error::{PublishError, Stored};
 pub use self::event::{Ack, Event};
 pub use self::failover::Failover;
-use self::failover::{RegionTarget, FailoverRegions};
+use self::failover::{FailoverRegions, RegionTarget};
 pub use self::receipt::Delivery;
 use self::receipt::{AcceptedEvent, Promise};
 use self::wake::Wakers;
@@ -195,7 +195,9 @@ impl Publisher {
         let event = with_timestamp(event);
         let memory_cost_bytes = memory_cost(event.bytes());
         let permit = match self.shared.memory_permits.try_acquire_many(memory_cost_bytes) {
-            Err(TryAcquireError::NoPermits) => self.shared.memory_permits.acquire_many(memory_cost_bytes).await.ok(),
+            Err(TryAcquireError::NoPermits) => {
+                self.shared.memory_permits.acquire_many(memory_cost_bytes).await.ok()
+            }
             permit => permit.ok(),
         };
         let permit = permit.ok_or_else(|| self.shared.closed_error())?;

@@ -214,7 +214,8 @@ impl<W: Waiters> Partition<W> {
 
     /// Returns whether any batch still needs a sequence number.
     pub(super) fn has_unsequenced(&self) -> bool {
-        !self.closed_batches.is_empty() || self.open_batch.as_ref().is_some_and(|open| !open.builder.is_empty())
+        !self.closed_batches.is_empty()
+            || self.open_batch.as_ref().is_some_and(|open| !open.builder.is_empty())
     }
 
     /// Returns whether any batch is queued or unacknowledged.
@@ -224,7 +225,9 @@ impl<W: Waiters> Partition<W> {
 
     /// Drops the session if the partition was idle for so long that the server may have forgotten it.
     pub(super) fn expire_session(&mut self, now: Instant, idle_timeout: Duration) {
-        if self.sequenced_batches.is_empty() && now.saturating_duration_since(self.last_used_at) >= idle_timeout {
+        if self.sequenced_batches.is_empty()
+            && now.saturating_duration_since(self.last_used_at) >= idle_timeout
+        {
             self.session = None;
         }
     }
@@ -252,7 +255,8 @@ impl<W: Waiters> Partition<W> {
             && !self.is_draining
             && self.sequenced_batches.len() < MAX_IN_FLIGHT_BATCHES
             && self.sequenced_batches.iter().all(|batch| batch.rejection.is_none())
-            && (self.session.is_some() || current_session.is_some_and(|session| session.generation > self.last_session_generation))
+            && (self.session.is_some()
+                || current_session.is_some_and(|session| session.generation > self.last_session_generation))
     }
 
     /// Returns the node that receives this partition's next batches.
@@ -313,7 +317,8 @@ impl<W: Waiters> Partition<W> {
 
     /// Ends the retry backoff if it has elapsed and no request is outstanding.
     pub(super) fn on_time(&mut self, now: Instant) {
-        self.paused_until = self.paused_until.filter(|pause_end| self.outstanding_requests > 0 || now < *pause_end);
+        self.paused_until =
+            self.paused_until.filter(|pause_end| self.outstanding_requests > 0 || now < *pause_end);
     }
 
     /// Returns when the retry backoff ends, if nothing else prevents sending.
@@ -338,7 +343,8 @@ impl<W: Waiters> Partition<W> {
             self.sequence_next(current_session)?;
         }
         let Some(index) = self.first_unsent() else { return Ok(None) };
-        let was_oldest = self.sequenced_batches.iter().take(index).all(|batch| batch.state == BatchState::Acked);
+        let was_oldest =
+            self.sequenced_batches.iter().take(index).all(|batch| batch.state == BatchState::Acked);
         let batch = &mut self.sequenced_batches[index];
         let by_key = batch.keyed_runs.has_any();
         batch.state = BatchState::Sent { was_oldest };
@@ -349,7 +355,10 @@ impl<W: Waiters> Partition<W> {
         Ok(Some(OutgoingBatch { sequence: batch.sequence, bytes: batch.bytes.clone(), by_key }))
     }
 
-    fn sequence_next(&mut self, current_session: Option<&Session>) -> Result<(), (BatchError, DroppedBatch<W>)> {
+    fn sequence_next(
+        &mut self,
+        current_session: Option<&Session>,
+    ) -> Result<(), (BatchError, DroppedBatch<W>)> {
         let session = match (self.session, current_session) {
             (Some(session), _) => session,
             (None, Some(&session)) => {
@@ -361,7 +370,9 @@ impl<W: Waiters> Partition<W> {
         if self.closed_batches.is_empty() {
             self.close();
         }
-        let Some(PendingBatch { builder, keyed_runs, waiters }) = self.closed_batches.pop_front() else { return Ok(()) };
+        let Some(PendingBatch { builder, keyed_runs, waiters }) = self.closed_batches.pop_front() else {
+            return Ok(());
+        };
         let (event_count, sequence) = (builder.events(), self.next_sequence);
         let producer = Producer { id: session.id, epoch: session.epoch, sequence };
         let bytes = match builder.with_producer(producer).build() {
@@ -424,10 +435,12 @@ impl<W: Waiters> Partition<W> {
     /// Batches that no attempt can have stored are marked as `NotStored`. So are the others if `republish` is set;
     /// otherwise they are given up and returned to the caller.
     pub(super) fn leave_region(&mut self, republish: bool) -> Vec<DroppedBatch<W>> {
-        (self.session, self.paused_until, self.sequence_errors, self.consecutive_rejections) = (None, None, None, 0);
+        (self.session, self.paused_until, self.sequence_errors, self.consecutive_rejections) =
+            (None, None, None, 0);
         let mut possibly_stored_batches = Vec::new();
-        let is_unresolved =
-            |batch: &&mut SequencedBatch<W>| !matches!(batch.state, BatchState::Acked | BatchState::NotStored);
+        let is_unresolved = |batch: &&mut SequencedBatch<W>| {
+            !matches!(batch.state, BatchState::Acked | BatchState::NotStored)
+        };
         for batch in self.sequenced_batches.iter_mut().filter(is_unresolved) {
             let is_rejected =
                 batch.rejection.as_ref().is_some_and(|rejection| rejection.stored() == Stored::No);
@@ -435,7 +448,11 @@ impl<W: Waiters> Partition<W> {
                 batch.state = BatchState::NotStored;
             } else if let Some(waiters) = batch.waiters.take() {
                 batch.state = BatchState::Acked;
-                possibly_stored_batches.push(DroppedBatch { waiters, event_count: batch.event_count, attempts: batch.attempts });
+                possibly_stored_batches.push(DroppedBatch {
+                    waiters,
+                    event_count: batch.event_count,
+                    attempts: batch.attempts,
+                });
             }
         }
         possibly_stored_batches
@@ -466,7 +483,10 @@ impl<W: Waiters> Partition<W> {
     /// Returns whether no request is outstanding and every sent batch is known to be stored or not stored.
     pub(super) fn is_drained(&self) -> bool {
         self.outstanding_requests == 0
-            && self.sequenced_batches.iter().all(|batch| matches!(batch.state, BatchState::Acked | BatchState::NotStored))
+            && self
+                .sequenced_batches
+                .iter()
+                .all(|batch| matches!(batch.state, BatchState::Acked | BatchState::NotStored))
     }
 
     /// Marks a batch as not stored after a partition increase. Later batches cannot be stored either, because their
@@ -528,7 +548,11 @@ impl<W: Waiters> Partition<W> {
         self.sequence_errors = None;
         self.schedule_resend(now);
         let window = self.sequenced_batches.drain(..).filter_map(|batch| {
-            Some(DroppedBatch { waiters: batch.waiters?, event_count: batch.event_count, attempts: batch.attempts })
+            Some(DroppedBatch {
+                waiters: batch.waiters?,
+                event_count: batch.event_count,
+                attempts: batch.attempts,
+            })
         });
         let closed = self.closed_batches.drain(..).map(|batch| DroppedBatch {
             event_count: batch.builder.events(),

@@ -104,8 +104,12 @@ impl Waiters for Promise {
     fn entries(&self, now: Instant) -> Vec<AcceptedEvent> {
         let events = self.event_count.max(1) as usize;
         // Split the batch's memory cost evenly among its events, and charge the remainder to the first.
-        let cost = |index| self.memory_cost_bytes / events + if index == 0 { self.memory_cost_bytes % events } else { 0 };
-        (0..self.event_count).map(|index| AcceptedEvent { accepted_at: now, memory_cost_bytes: cost(index) }).collect()
+        let cost = |index| {
+            self.memory_cost_bytes / events + if index == 0 { self.memory_cost_bytes % events } else { 0 }
+        };
+        (0..self.event_count)
+            .map(|index| AcceptedEvent { accepted_at: now, memory_cost_bytes: cost(index) })
+            .collect()
     }
 
     fn redirect(self, tickets: Vec<Delivery>) {
@@ -231,7 +235,14 @@ mod tests {
     fn batch_position() -> BatchPosition {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         let regions = vec!["us".into()].into();
-        BatchPosition { lane, first_offset: Offset(10), hlc: Hlc(1), regions, missing_regions: 1, duplicate: false }
+        BatchPosition {
+            lane,
+            first_offset: Offset(10),
+            hlc: Hlc(1),
+            regions,
+            missing_regions: 1,
+            duplicate: false,
+        }
     }
 
     fn poll(delivery: &mut Delivery, counter: &Arc<WakeCounter>) -> Poll<Result<Ack, PublishError>> {
@@ -241,7 +252,8 @@ mod tests {
 
     fn promise(events: usize) -> (Promise, Vec<Delivery>, Instant) {
         let (mut promise, accepted_at) = (Promise::default(), Instant::now());
-        let deliveries = (0..events).map(|_| promise.add(AcceptedEvent { accepted_at, memory_cost_bytes: 100 })).collect();
+        let deliveries =
+            (0..events).map(|_| promise.add(AcceptedEvent { accepted_at, memory_cost_bytes: 100 })).collect();
         (promise, deliveries, accepted_at)
     }
 
@@ -260,7 +272,10 @@ mod tests {
         deliveries.pop();
         assert_eq!(promise.settle(accepted_at + Duration::from_millis(7), Ok(batch_position())), 400);
         let wake_count = |counter: &Arc<WakeCounter>| counter.0.load(Ordering::Relaxed);
-        assert_eq!((wake_count(&replaced_waker), wake_count(&counters[0]), wake_count(&counters[1])), (0, 1, 1));
+        assert_eq!(
+            (wake_count(&replaced_waker), wake_count(&counters[0]), wake_count(&counters[1])),
+            (0, 1, 1)
+        );
         for (index, delivery) in deliveries.iter_mut().enumerate() {
             let Poll::Ready(Ok(ack)) = poll(delivery, &counters[2]) else {
                 panic!("the delivery should be acknowledged")
@@ -301,13 +316,17 @@ mod tests {
             tickets.push(if index == 1 { failed_promise.add(entry) } else { acked_promise.add(entry) });
         }
         original_promise.redirect(tickets);
-        let wake_count = || counters.iter().map(|counter| counter.0.load(Ordering::Relaxed)).collect::<Vec<_>>();
+        let wake_count =
+            || counters.iter().map(|counter| counter.0.load(Ordering::Relaxed)).collect::<Vec<_>>();
         assert_eq!(wake_count(), [1, 1, 0]);
         for (delivery, counter) in deliveries.iter_mut().zip(&counters) {
             assert!(poll(delivery, counter).is_pending());
         }
         let settled_at = accepted_at + Duration::from_secs(2);
-        let costs = (acked_promise.settle(settled_at, Ok(batch_position())), failed_promise.settle(settled_at, Err(PublishError::Closed)));
+        let costs = (
+            acked_promise.settle(settled_at, Ok(batch_position())),
+            failed_promise.settle(settled_at, Err(PublishError::Closed)),
+        );
         assert_eq!(costs, (207, 100), "the publisher gets back what they took");
         assert_eq!(wake_count(), [2, 2, 1]);
         assert_eq!((deliveries[0].missing_regions(), deliveries[1].missing_regions()), (1, 0));

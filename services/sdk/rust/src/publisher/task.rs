@@ -14,7 +14,7 @@ use tonic::{Response, Status};
 use super::Shared;
 use super::core::LEADER_PROBE_AFTER;
 use super::error::{PublishError, Stored};
-use super::failover::{ProbeResult, RegionTarget, FailoverRegions};
+use super::failover::{FailoverRegions, ProbeResult, RegionTarget};
 use super::outgoing::{ChannelWithBody, RequestBody};
 use super::timer::Timer;
 use super::wake::{ConnectionWaker, EndOnDrop};

@@ -251,7 +251,8 @@ impl<E> Core<E> {
     }
 
     fn cancel_timed_out(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
-        let is_timed_out = |active_lease: &ActiveLease<E>| active_lease.handler_deadline.is_some_and(|at| now >= at);
+        let is_timed_out =
+            |active_lease: &ActiveLease<E>| active_lease.handler_deadline.is_some_and(|at| now >= at);
         let timed_out: Vec<u64> = self
             .leases
             .iter()
@@ -267,7 +268,8 @@ impl<E> Core<E> {
     }
 
     fn start_handlers(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
-        let running_handlers = self.leases.values().filter(|active_lease| active_lease.event.is_none()).count();
+        let running_handlers =
+            self.leases.values().filter(|active_lease| active_lease.event.is_none()).count();
         let free_slots = self.limits.concurrency.saturating_sub(running_handlers);
         let handler_deadline = now + self.limits.handler_timeout.min(MAX_DURATION);
         let unstarted_jobs = self.leases.iter_mut().filter(|(_, active_lease)| active_lease.event.is_some());
@@ -296,8 +298,10 @@ impl<E> Core<E> {
             }
             active_lease.is_extending = true;
             let extension_ms = u64::try_from(active_lease.duration.as_millis()).unwrap_or(u64::MAX);
-            let settlement =
-                Settlement { lease: active_lease.lease_token.clone(), outcome: Some(Outcome::ExtendMs(extension_ms)) };
+            let settlement = Settlement {
+                lease: active_lease.lease_token.clone(),
+                outcome: Some(Outcome::ExtendMs(extension_ms)),
+            };
             self.queued_settlements.push_back(PendingSettlement {
                 job_id,
                 lease_until: active_lease.expires_at,
@@ -312,7 +316,8 @@ impl<E> Core<E> {
             // queued.
             let Some(active_lease) = self.leases.get_mut(&pending.job_id) else { continue };
             if !is_lost {
-                (active_lease.expires_at, active_lease.is_extending) = (self.settle_sent_at + active_lease.duration, false);
+                (active_lease.expires_at, active_lease.is_extending) =
+                    (self.settle_sent_at + active_lease.duration, false);
                 continue;
             }
             if active_lease.event.is_none() {

@@ -38,8 +38,11 @@ impl TestWorker {
     }
 
     fn receive(&mut self, events: &[&'static str]) -> Vec<Effect<&'static str>> {
-        let leased =
-            |event: &&'static str| LeasedEvent { lease_token: lease_token(event), duration: LEASE_DURATION, event: *event };
+        let leased = |event: &&'static str| LeasedEvent {
+            lease_token: lease_token(event),
+            duration: LEASE_DURATION,
+            event: *event,
+        };
         self.step(Input::Received(events.iter().map(leased).collect()))
     }
 
@@ -107,7 +110,11 @@ fn extends_leases_and_cancels_handler_on_lost_lease() {
     let mut worker = TestWorker::with_events(1, &["a", "b"]);
     let extend_effect = settle_effect(&[("a", Outcome::ExtendMs(30_000)), ("b", Outcome::ExtendMs(30_000))]);
     for _ in 0..3 {
-        assert_eq!(worker.advance_to_deadline(), (LEASE_DURATION / 2, vec![extend_effect.clone()]), "that which waits, too");
+        assert_eq!(
+            worker.advance_to_deadline(),
+            (LEASE_DURATION / 2, vec![extend_effect.clone()]),
+            "that which waits, too"
+        );
         assert_eq!(worker.step(Input::Settled { lost: vec![false, false] }), []);
     }
     assert_eq!(worker.advance_to_deadline(), (LEASE_DURATION / 2, vec![extend_effect]));
@@ -126,8 +133,15 @@ fn extends_short_lease_by_at_least_the_minimum() {
     let mut worker = TestWorker::new(1, 0);
     worker.step(Input::Tick);
     let remaining = Duration::from_millis(997);
-    worker.step(Input::Received(vec![LeasedEvent { lease_token: lease_token("a"), duration: remaining, event: "a" }]));
-    assert_eq!(worker.advance_to_deadline(), (SECOND / 2, vec![settle_effect(&[("a", Outcome::ExtendMs(1000))])]));
+    worker.step(Input::Received(vec![LeasedEvent {
+        lease_token: lease_token("a"),
+        duration: remaining,
+        event: "a",
+    }]));
+    assert_eq!(
+        worker.advance_to_deadline(),
+        (SECOND / 2, vec![settle_effect(&[("a", Outcome::ExtendMs(1000))])])
+    );
 }
 
 #[test]

@@ -133,7 +133,8 @@ impl QueueWorker {
         let mut core = Core::new(limits, now());
         let mut handlers = Handlers::new(work);
         let (mut receive_call, mut settle_call) = (None, None);
-        let (mut has_received, mut queue_missing_since, mut is_stopping, mut result) = (false, None, false, Ok(()));
+        let (mut has_received, mut queue_missing_since, mut is_stopping, mut result) =
+            (false, None, false, Ok(()));
         let mut input = Input::Tick;
         loop {
             for effect in core.step(input, now()) {
@@ -201,7 +202,8 @@ struct Handlers<F> {
     running_tasks: JoinSet<(u64, Result<(), JobError>)>,
     abort_handles: HashMap<u64, AbortHandle>,
     /// The channel on which handlers request more time.
-    deadline_extensions: (mpsc::UnboundedSender<DeadlineExtension>, mpsc::UnboundedReceiver<DeadlineExtension>),
+    deadline_extensions:
+        (mpsc::UnboundedSender<DeadlineExtension>, mpsc::UnboundedReceiver<DeadlineExtension>),
 }
 
 impl<F, R> Handlers<F>

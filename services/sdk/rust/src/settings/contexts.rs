@@ -219,7 +219,9 @@ pub fn parse(text: &str) -> Result<Contexts, String> {
 
 /// Rejects unknown TOML keys, because a misspelt one would otherwise be ignored silently.
 fn check_keys(location: &str, table: &toml::Table, valid_keys: &[&str]) -> Result<(), String> {
-    let Some(unknown_key) = table.keys().find(|key| !valid_keys.contains(&key.as_str())) else { return Ok(()) };
+    let Some(unknown_key) = table.keys().find(|key| !valid_keys.contains(&key.as_str())) else {
+        return Ok(());
+    };
     let suggestion = did_you_mean(unknown_key, valid_keys.iter().copied());
     Err(format!("unknown key {unknown_key} in {location}{suggestion}; valid keys: {}", valid_keys.join(", ")))
 }
@@ -298,7 +300,8 @@ mod tests {
             message.starts_with("unknown key endpoint in context prod (did you mean endpoints?)"),
             "{message}"
         );
-        let mut dangling_contexts = parse("current = \"prd\"\n[contexts.prod]\nendpoints = [\"a:1\"]").unwrap();
+        let mut dangling_contexts =
+            parse("current = \"prd\"\n[contexts.prod]\nendpoints = [\"a:1\"]").unwrap();
         let message = dangling_contexts.current().unwrap_err().to_string();
         assert!(message.contains("context prd does not exist (did you mean prod?)"), "{message}");
         assert!(message.contains("`meridian context use`"), "{message}");

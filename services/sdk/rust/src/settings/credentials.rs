@@ -136,7 +136,8 @@ mod tests {
     #[test]
     fn merge_does_not_mix_identities() {
         let owner_files = CredentialFiles { api_key_file: Some("owner.key".into()), ..ca_files("ca.crt") };
-        let billing_files = CredentialFiles { tls_cert: Some("billing.crt".into()), ..CredentialFiles::default() };
+        let billing_files =
+            CredentialFiles { tls_cert: Some("billing.crt".into()), ..CredentialFiles::default() };
         let merged = Credentials::from(billing_files.clone()).or(owner_files.clone().into()).files;
         assert_eq!(merged, CredentialFiles { tls_ca: Some("ca.crt".into()), ..billing_files });
         assert_eq!(

@@ -222,7 +222,9 @@ fn cluster_env_var(
     match &vars.collect::<Vec<_>>()[..] {
         [] => Ok(None),
         [first_var] => Ok(Some(first_var.clone())),
-        [(first_var, _), (second_var, _), ..] => Err(SettingsError::ConflictingVariables(first_var, second_var)),
+        [(first_var, _), (second_var, _), ..] => {
+            Err(SettingsError::ConflictingVariables(first_var, second_var))
+        }
     }
 }
 
@@ -302,7 +304,8 @@ mod tests {
         for name in ["one", "other"] {
             let tenant = TenantName::new(name).ok();
             let endpoints = vec![format!("https://{name}:1")];
-            let context = Context { endpoints, tenant, credentials: api_key_files(name), ..Context::default() };
+            let context =
+                Context { endpoints, tenant, credentials: api_key_files(name), ..Context::default() };
             contexts.add(name.parse().unwrap(), context, false).unwrap();
         }
         contexts
@@ -325,7 +328,10 @@ mod tests {
     fn options_override_environment_and_context() {
         let with_context = Settings { context: Some("other".parse().unwrap()), ..Settings::default() };
         let from_current_context = resolve_settings(&Settings::default(), &NO_VARS).unwrap();
-        assert_eq!((from_current_context.whom, from_current_context.tenant), (nodes(&["https://one:1"]), TenantName::new("one").ok()));
+        assert_eq!(
+            (from_current_context.whom, from_current_context.tenant),
+            (nodes(&["https://one:1"]), TenantName::new("one").ok())
+        );
         let vars = [(ENDPOINT_VAR, "a:1, b:1")];
         assert_eq!(resolve_settings(&Settings::default(), &vars).unwrap().whom, nodes(&["a:1", "b:1"]));
         assert_eq!(resolve_settings(&with_context, &vars).unwrap().whom, nodes(&["https://other:1"]));
@@ -333,10 +339,13 @@ mod tests {
         let from_env_context = resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "other")]).unwrap();
         assert_eq!(from_env_context.whom, nodes(&["https://other:1"]));
         let conflict_error =
-            resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "other"), (ENDPOINT_VAR, "a:1")]).unwrap_err();
+            resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "other"), (ENDPOINT_VAR, "a:1")])
+                .unwrap_err();
         assert!(conflict_error.contains("both set"), "{conflict_error}");
         assert_eq!(
-            resolve_settings(&endpoint_options("c:1"), &[(CLUSTER_VAR, "x"), (ENDPOINT_VAR, "y")]).unwrap().whom,
+            resolve_settings(&endpoint_options("c:1"), &[(CLUSTER_VAR, "x"), (ENDPOINT_VAR, "y")])
+                .unwrap()
+                .whom,
             nodes(&["c:1"])
         );
         assert!(
@@ -385,7 +394,10 @@ mod tests {
         let current_context_name = Some("one".to_owned());
         assert_eq!(ignored_context(&endpoint_options("c:1"), &NO_VARS), current_context_name);
         assert_eq!(ignored_context(&Settings::default(), &[(ENDPOINT_VAR, "a:1")]), current_context_name);
-        assert_eq!(ignored_context(&endpoint_options("c:1"), &[(CONTEXT_VAR, "other")]).as_deref(), Some("other"));
+        assert_eq!(
+            ignored_context(&endpoint_options("c:1"), &[(CONTEXT_VAR, "other")]).as_deref(),
+            Some("other")
+        );
         assert_eq!(ignored_context(&Settings::default(), &NO_VARS), None);
         assert_eq!(ignored_context(&endpoint_options("c:1"), &[("MERIDIAN_API_KEY_FILE", "own")]), None);
         let with_context = Settings { context: Some("other".parse().unwrap()), ..endpoint_options("c:1") };
@@ -406,7 +418,8 @@ mod tests {
         assert_eq!(current(&[(ENDPOINT_VAR, "a:1")]), Ok(None));
         let unknown_context_error = current(&[(CONTEXT_VAR, "othr")]).unwrap_err();
         assert!(
-            unknown_context_error.contains("MERIDIAN_CONTEXT: context othr does not exist (did you mean other?)"),
+            unknown_context_error
+                .contains("MERIDIAN_CONTEXT: context othr does not exist (did you mean other?)"),
             "{unknown_context_error}"
         );
     }
@@ -426,9 +439,13 @@ mod tests {
             "the option alone is enough"
         );
         let vars = [(CLUSTER_VAR, file.to_str().unwrap()), env_key[0]];
-        assert_eq!(resolve_settings(&Settings::default(), &vars).unwrap().credentials, api_key_files("own").into());
+        assert_eq!(
+            resolve_settings(&Settings::default(), &vars).unwrap().credentials,
+            api_key_files("own").into()
+        );
         assert_eq!(resolve_settings(&Settings::default(), &vars[..1]).unwrap().credentials, file_credentials);
-        let error = resolve_settings(&Settings { region: Some("mars".into()), ..source }, &NO_VARS).unwrap_err();
+        let error =
+            resolve_settings(&Settings { region: Some("mars".into()), ..source }, &NO_VARS).unwrap_err();
         assert!(error.contains("available regions: us"), "{error}");
     }
 
@@ -443,20 +460,32 @@ mod tests {
         let no_region = resolve_settings(&cluster, &NO_VARS).unwrap().endpoints();
         assert_eq!(no_region, Err(SettingsError::NoRegion("us, eu".to_owned())));
 
-        let eu = resolve_settings(&Settings { region: Some("eu".into()), ..cluster.clone() }, &NO_VARS).unwrap();
+        let eu =
+            resolve_settings(&Settings { region: Some("eu".into()), ..cluster.clone() }, &NO_VARS).unwrap();
         let client = eu.connect(eu.endpoints().unwrap(), ClientOptions::default()).unwrap();
         assert!(client.endpoints().contains("127.0.0.1:2"), "{}", client.endpoints());
 
         let conflicting_settings = Settings { endpoints: vec!["http://127.0.0.1:1".into()], ..cluster };
-        assert!(matches!(conflicting_settings.connect(ClientOptions::default()), Err(SettingsError::Invalid(_))));
+        assert!(matches!(
+            conflicting_settings.connect(ClientOptions::default()),
+            Err(SettingsError::Invalid(_))
+        ));
     }
 
     #[test]
     fn rejects_ca_without_tls_and_region_without_cluster_file() {
         let mut plaintext_settings = endpoint_options("http://a:1");
         plaintext_settings.credentials.tls_ca = Some("ca.pem".into());
-        assert!(resolve_settings(&plaintext_settings, &NO_VARS).unwrap_err().contains("http://a:1 is a plaintext URL"));
+        assert!(
+            resolve_settings(&plaintext_settings, &NO_VARS)
+                .unwrap_err()
+                .contains("http://a:1 is a plaintext URL")
+        );
         let region = Settings { region: Some("us".into()), ..Settings::default() };
-        assert!(resolve_settings(&region, &[(ENDPOINT_VAR, "a:1")]).unwrap_err().contains("requires a cluster.json"));
+        assert!(
+            resolve_settings(&region, &[(ENDPOINT_VAR, "a:1")])
+                .unwrap_err()
+                .contains("requires a cluster.json")
+        );
     }
 }

@@ -59,10 +59,12 @@ impl LaneRanges {
     fn earlier_range(&self) -> Option<Self> {
         let common_start = self.common_range().start;
         let clip = |extent: &Option<OffsetRange>| {
-            let extent = extent.map(|OffsetRange { start, end }| OffsetRange { start, end: end.min(common_start) });
+            let extent =
+                extent.map(|OffsetRange { start, end }| OffsetRange { start, end: end.min(common_start) });
             extent.filter(|extent| extent.start < extent.end)
         };
-        let earlier_part = Self { region_ranges: self.region_ranges.iter().map(clip).collect(), ..self.clone() };
+        let earlier_part =
+            Self { region_ranges: self.region_ranges.iter().map(clip).collect(), ..self.clone() };
         (earlier_part.known_ranges().count() > 1).then_some(earlier_part)
     }
 
@@ -119,8 +121,11 @@ pub async fn verify_telling<C: Copies>(
             break;
         }
     }
-    let regions: Vec<RegionReport> =
-        regions.into_iter().enumerate().map(|(region_index, region)| mark_unreachable(region, region_index, &reads)).collect();
+    let regions: Vec<RegionReport> = regions
+        .into_iter()
+        .enumerate()
+        .map(|(region_index, region)| mark_unreachable(region, region_index, &reads))
+        .collect();
     let lane_ids: Vec<Lane> = extents.iter().map(|extents| extents.lane).collect();
     let lane_results: Vec<(LaneReport, u64)> = stream::iter(extents.into_iter().zip(reads))
         .map(|(extents, results)| check_lane(stream, mirrors, &regions, extents, results))
@@ -154,7 +159,8 @@ fn merge_failures(lane_report: &mut LaneReport, earlier_report: &LaneReport) {
 /// it.
 fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneRanges> {
     let empty = OffsetRange { start: Offset::ZERO, end: Offset::ZERO };
-    let default_ranges: Vec<Option<OffsetRange>> = responses.iter().map(|a| a.as_ref().ok().map(|_| empty)).collect();
+    let default_ranges: Vec<Option<OffsetRange>> =
+        responses.iter().map(|a| a.as_ref().ok().map(|_| empty)).collect();
     let mut lanes: BTreeMap<(Partition, Origin), LaneRanges> = BTreeMap::new();
     for (region, extents) in responses.iter().enumerate() {
         for extent in extents.as_ref().map_or(&[][..], Vec::as_slice) {
@@ -179,7 +185,8 @@ async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneRa
             .any(|extents| extents.region_ranges[region].is_some_and(|extent| extent.end < extents.max_end()))
     };
     let lagging_regions = (0..mirrors.len()).filter(|region| is_behind(*region));
-    let responses = join_all(lagging_regions.map(async |region| (region, mirrors[region].lanes().await))).await;
+    let responses =
+        join_all(lagging_regions.map(async |region| (region, mirrors[region].lanes().await))).await;
     for (region, response) in responses {
         for reported_extent in response.unwrap_or_default() {
             let Some(lane) = extents.iter_mut().find(|extents| extents.lane == reported_extent.lane) else {
@@ -231,7 +238,8 @@ async fn read_common_ranges<C: Copies>(
     on_progress: &(dyn Fn(Progress) + Sync),
 ) -> Vec<Vec<ReadResult>> {
     // Skip regions that could not be queried.
-    let lanes_in = |region: usize| extents.iter().filter(move |extents| extents.region_ranges[region].is_some());
+    let lanes_in =
+        |region: usize| extents.iter().filter(move |extents| extents.region_ranges[region].is_some());
     let ranges: Vec<Vec<LaneRange>> =
         (0..mirrors.len()).map(|region| lanes_in(region).map(LaneRanges::common_range).collect()).collect();
     let total_events: u64 = ranges.iter().flatten().map(|range| range.end.0 - range.start.0).sum();

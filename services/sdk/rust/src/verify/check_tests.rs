@@ -86,7 +86,11 @@ impl Copies for FakeRegion {
         // Stand in for a real digest with a hash that changes if any frame differs.
         let mut digest = RangeDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None };
         let mut hash = 7u64;
-        let stored_frames = self.lanes.iter().find(|stored_frames| stored_frames.0 == lane).map_or(&[][..], |stored_frames| &stored_frames.2);
+        let stored_frames = self
+            .lanes
+            .iter()
+            .find(|stored_frames| stored_frames.0 == lane)
+            .map_or(&[][..], |stored_frames| &stored_frames.2);
         for &(first_offset, events, content) in
             stored_frames.iter().skip(self.dropped_frames()).filter(|f| (start.0..end.0).contains(&f.0))
         {
@@ -178,7 +182,10 @@ fn uses_majority_as_reference_without_origin() {
     let us = FakeRegion { list_error: Some(ReadError::Unreachable("refused".into())), ..region("us") };
     let report = run_verify(&[us, eu, region("ap"), region("sa")]);
     let differs_status = CopyStatus::Differs { differs_at: 15, from: "ap".to_owned() };
-    assert_eq!(statuses(&report, 0), [CopyStatus::Unreachable, differs_status, CopyStatus::Ok, CopyStatus::Ok]);
+    assert_eq!(
+        statuses(&report, 0),
+        [CopyStatus::Unreachable, differs_status, CopyStatus::Ok, CopyStatus::Ok]
+    );
 }
 
 #[test]

@@ -123,7 +123,12 @@ async fn filters_partitions_when_node_sends_all() {
 }
 
 /// Stores batches with unordered timestamps. Returns each lane's events at or after `not_before_ms`.
-fn fill_out_of_order(server: &FakeServer, seed: u64, first_number: u64, not_before_ms: u64) -> BTreeMap<(u32, u16), Vec<u64>> {
+fn fill_out_of_order(
+    server: &FakeServer,
+    seed: u64,
+    first_number: u64,
+    not_before_ms: u64,
+) -> BTreeMap<(u32, u16), Vec<u64>> {
     let mut rng = StdRng::seed_from_u64(seed ^ first_number);
     let mut lanes: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
     let mut number = first_number;
@@ -158,7 +163,8 @@ async fn not_before_excludes_older_events_across_reconnects() {
         let proxy = CutProxy::start(server.address, seed, 20_000).await;
         let client = client(std::slice::from_ref(&proxy.endpoint));
         let from = if seed % 2 == 0 { StartFrom::Time(Timestamp(NOT_BEFORE_MS)) } else { StartFrom::Start };
-        let mut consumer = client.consumer("s", options(from, 4_000)).unwrap().not_before(Timestamp(NOT_BEFORE_MS));
+        let mut consumer =
+            client.consumer("s", options(from, 4_000)).unwrap().not_before(Timestamp(NOT_BEFORE_MS));
         let first_expected = fill_out_of_order(&server, seed, 0, NOT_BEFORE_MS);
         assert_eq!(read_until_caught_up(&mut consumer).await, first_expected, "seed {seed}");
         let second_expected = fill_out_of_order(&server, seed, 100_000, NOT_BEFORE_MS);
@@ -167,7 +173,10 @@ async fn not_before_excludes_older_events_across_reconnects() {
             for (lane, numbers) in read_until_caught_up(&mut consumer).await {
                 received.entry(lane).or_insert_with(Vec::new).extend(numbers);
             }
-            assert!(received.iter().all(|(lane, numbers)| second_expected[lane].starts_with(numbers)), "seed {seed}");
+            assert!(
+                received.iter().all(|(lane, numbers)| second_expected[lane].starts_with(numbers)),
+                "seed {seed}"
+            );
         }
         cut_connections += proxy.cut_count();
     }
@@ -179,7 +188,10 @@ async fn reaches_latest_position_after_all_earlier_events() {
     let server = FakeServer::start(1, PARTITIONS);
     let client = client(&[server.endpoint()]);
     let empty_position = client.latest("s").await.unwrap();
-    assert!(Cursor::start(empty_position.cursor.stream).has_reached(&empty_position.cursor), "nothing is before it");
+    assert!(
+        Cursor::start(empty_position.cursor.stream).has_reached(&empty_position.cursor),
+        "nothing is before it"
+    );
     assert_eq!(empty_position.confirmed, Origin::first(RegionId(1)));
     let expected = store_batches(&server, 60, 0);
     let latest = client.latest("s").await.unwrap();

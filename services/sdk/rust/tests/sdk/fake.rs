@@ -87,7 +87,11 @@ async fn reports_event_state_and_redrives_dead_letters() {
     let settings = v1::QueueSettings { max_tries: 1, ..v1::QueueSettings::default() };
     let (effective_settings, is_new) =
         admin.put_queue("jobs", "work", settings.clone(), StartFrom::Start).await.unwrap();
-    assert!(is_new && effective_settings.dead_letters == "jobs.work.dead" && effective_settings.lease_ms == 30_000);
+    assert!(
+        is_new
+            && effective_settings.dead_letters == "jobs.work.dead"
+            && effective_settings.lease_ms == 30_000
+    );
     assert!(!admin.put_queue("jobs", "work", settings, StartFrom::End).await.unwrap().1);
     publish(&client, "jobs", &["a", "b"]).await;
     let lane = read(&client, "jobs", StartFrom::Start, 1).await[0].lane;
@@ -110,7 +114,10 @@ async fn reports_event_state_and_redrives_dead_letters() {
     };
     run_worker(true).await;
     let dead_letter = state(1).await;
-    assert_eq!((dead_letter.state(), dead_letter.tries, dead_letter.reason.as_str()), (State::Dead, 1, "broken"));
+    assert_eq!(
+        (dead_letter.state(), dead_letter.tries, dead_letter.reason.as_str()),
+        (State::Dead, 1, "broken")
+    );
     assert_eq!(texts(&read(&client, "jobs.work.dead", StartFrom::Start, 2).await), ["a", "b"]);
     assert_eq!(admin.redrive("jobs", "work", 1).await.unwrap().redriven, 1);
     run_worker(false).await;

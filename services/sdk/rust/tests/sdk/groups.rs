@@ -73,7 +73,11 @@ async fn next_member_resumes_from_offsets_committed_on_close() {
     assert_eq!([0, 1, 2].map(|partition| server.committed_offset_sum("billing", partition)), [12, 0, 12]);
     store_batches(&server, 2, 1);
     let mut next_member = join(&server, options).await;
-    assert_eq!(count_by_partition(&mut next_member, 3).await, BTreeMap::from([(2, 3)]), "from where the first one was");
+    assert_eq!(
+        count_by_partition(&mut next_member, 3).await,
+        BTreeMap::from([(2, 3)]),
+        "from where the first one was"
+    );
 }
 
 #[tokio::test]
@@ -148,7 +152,10 @@ async fn does_not_commit_lost_partitions() {
     // Reassign partition 1 before this member is notified.
     server.assign(&[0]);
     let partitions = vec![Partition(1)];
-    assert_eq!(consumer.commit_event(&last_event_by_partition[&1]).await, Err(GroupError::Lost { partitions }));
+    assert_eq!(
+        consumer.commit_event(&last_event_by_partition[&1]).await,
+        Err(GroupError::Lost { partitions })
+    );
     consumer.commit().await.unwrap();
     let committed_offset = |partition| server.committed_offset_sum("billing", partition);
     assert_eq!([0, 1].map(committed_offset), [12, 0]);

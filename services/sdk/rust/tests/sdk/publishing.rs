@@ -80,7 +80,8 @@ async fn cut_connections_cause_no_loss_or_duplicates() {
             ..Faults::default()
         });
         let proxy = CutProxy::start(server.address, seed, 40_000).await;
-        let publisher = client(std::slice::from_ref(&proxy.endpoint)).publisher("s", small_batch_options()).await;
+        let publisher =
+            client(std::slice::from_ref(&proxy.endpoint)).publisher("s", small_batch_options()).await;
         let publisher = publisher.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let acks = publish(&publisher, 4000).await;
         assert_stored(&server, &acks);
@@ -114,8 +115,12 @@ async fn follows_partition_increase() {
     add_partitions(9).await;
     let ack = publisher.send(Event::new("new").to_partition(Partition(8))).await.unwrap().await.unwrap();
     assert_eq!((ack.lane.partition, publisher.partitions()), (Partition(8), 9));
-    let missing_partition_result = publisher.send(Event::new("none").to_partition(Partition(9))).await.map(drop);
-    assert_eq!(missing_partition_result, Err(PublishError::NoSuchPartition { partition: Partition(9), partitions: 9 }));
+    let missing_partition_result =
+        publisher.send(Event::new("none").to_partition(Partition(9))).await.map(drop);
+    assert_eq!(
+        missing_partition_result,
+        Err(PublishError::NoSuchPartition { partition: Partition(9), partitions: 9 })
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -144,7 +149,8 @@ async fn resumes_after_node_restart() {
 async fn skips_dead_endpoint() {
     let server = FakeServer::start(4, PARTITIONS);
     let dead_endpoint = "http://127.0.0.1:9".to_owned();
-    let publisher = client(&[dead_endpoint, server.endpoint()]).publisher("s", small_batch_options()).await.unwrap();
+    let publisher =
+        client(&[dead_endpoint, server.endpoint()]).publisher("s", small_batch_options()).await.unwrap();
     let acks = publish(&publisher, 50).await;
     assert_stored(&server, &acks);
 }
@@ -166,12 +172,16 @@ async fn reports_expired_session_and_recovers() {
     publisher.send(Event::new("1")).await.unwrap().await.unwrap();
     server.bus.expire_producers();
     let expired_result = publisher.send(Event::new("2")).await.unwrap().await;
-    assert!(matches!(expired_result, Err(PublishError::ProducerExpired { stored: Stored::No, .. })), "{expired_result:?}");
+    assert!(
+        matches!(expired_result, Err(PublishError::ProducerExpired { stored: Stored::No, .. })),
+        "{expired_result:?}"
+    );
     assert_eq!(publisher.flush().await, expired_result.map(|_| ()));
     // The event is known not to be stored, so it can be resent under a new session.
     publisher.send(Event::new("2")).await.unwrap().await.unwrap();
     publisher.flush().await.unwrap();
-    let values: Vec<_> = server.stored_records(0).into_iter().map(|record| record.event.value.unwrap()).collect();
+    let values: Vec<_> =
+        server.stored_records(0).into_iter().map(|record| record.event.value.unwrap()).collect();
     assert_eq!(values, ["1", "2"]);
     let missing_partition_result = publisher.send(Event::new("3").to_partition(Partition(1))).await;
     assert!(matches!(missing_partition_result, Err(PublishError::NoSuchPartition { .. })));
@@ -183,7 +193,8 @@ async fn try_send_returns_event_when_memory_is_full() {
     server.set_faults(Faults { drop_requests: true, ..Faults::default() });
     let memory_limit_bytes = 4 * 1024 * 1024;
     let answer_timeout = Duration::from_millis(500);
-    let options = PublisherOptions { memory_bytes: memory_limit_bytes, answer_timeout, ..PublisherOptions::default() };
+    let options =
+        PublisherOptions { memory_bytes: memory_limit_bytes, answer_timeout, ..PublisherOptions::default() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
     let event = |n: usize| Event::new(vec![n as u8; 10_000]).with_key(n.to_string());
     let mut deliveries = Vec::new();
@@ -204,7 +215,10 @@ async fn try_send_returns_event_when_memory_is_full() {
     publisher.flush().await.unwrap();
     publisher.try_send(returned_event).unwrap().await.unwrap();
     let missing_partition_result = publisher.try_send(event(0).to_partition(Partition(PARTITIONS)));
-    assert!(matches!(missing_partition_result, Err(TrySendError::Failed(PublishError::NoSuchPartition { .. }))));
+    assert!(matches!(
+        missing_partition_result,
+        Err(TrySendError::Failed(PublishError::NoSuchPartition { .. }))
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -53,7 +53,8 @@ async fn reports_outcome_of_each_event() {
     let give_back = |delay_ms, reason: &str| {
         Outcome::GiveBack(v1::GiveBack { delay_ms, reason: reason.into(), untried: false })
     };
-    let outcomes = ["good", "7", "seven", "never", "later", "broken"].map(|event| server.last_settlement(event));
+    let outcomes =
+        ["good", "7", "seven", "never", "later", "broken"].map(|event| server.last_settlement(event));
     let expected = [
         Outcome::Done(true),
         Outcome::Done(true),
@@ -75,7 +76,8 @@ async fn stop_finishes_running_jobs_and_returns_the_rest() {
     let run = worker.run({
         let (handler_started, finish_permits) = (Arc::clone(&handler_started), Arc::clone(&finish_permits));
         move |_| {
-            let (handler_started, finish_permits) = (Arc::clone(&handler_started), Arc::clone(&finish_permits));
+            let (handler_started, finish_permits) =
+                (Arc::clone(&handler_started), Arc::clone(&finish_permits));
             async move {
                 handler_started.notify_one();
                 finish_permits.acquire().await?.forget();

@@ -123,7 +123,11 @@ async fn run_scenario(scenario: Scenario) {
     assert_eq!(possibly_stored, scenario.expect.unknown);
     assert_eq!(stored_numbers(&servers["us"]), scenario.expect.us);
     assert_eq!(stored_numbers(&servers["eu"]), scenario.expect.eu);
-    assert_eq!(publisher.flush().await.is_err(), !possibly_stored.is_empty(), "who only flushes hears of it too");
+    assert_eq!(
+        publisher.flush().await.is_err(),
+        !possibly_stored.is_empty(),
+        "who only flushes hears of it too"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

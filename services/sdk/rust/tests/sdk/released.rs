@@ -417,7 +417,8 @@ async fn error_classification_is_unchanged() {
 
 #[tokio::test]
 async fn verifies_custom_copies_implementation() {
-    let report = verify("orders", &[CustomRegion { digest_error: None }, CustomRegion { digest_error: None }]).await;
+    let report =
+        verify("orders", &[CustomRegion { digest_error: None }, CustomRegion { digest_error: None }]).await;
     let Report { agree, events, stream, regions, lanes } = report;
     assert!(agree && events == 3 && stream == "orders");
     let errors: Vec<&str> =

@@ -26,7 +26,8 @@ struct Ca {
 impl Ca {
     fn new(dir: &TempDir, name: &str) -> Self {
         let authority = Authority::new("example.com", Validity::lasting(HOUR)).unwrap();
-        let certificate_path = authority.certificate_and_key().write(dir.path(), name).unwrap().certificate.unwrap();
+        let certificate_path =
+            authority.certificate_and_key().write(dir.path(), name).unwrap().certificate.unwrap();
         Self { authority, certificate_path }
     }
 
@@ -116,13 +117,18 @@ async fn handshake_failures_are_explained_immediately() {
     let wrong_host = TlsProxy::start(ca.issue_for_server("db.example"), &region).await;
     let an_hour_ago = std::time::SystemTime::now() - HOUR;
     let server = Subject::Server(vec!["127.0.0.1".to_owned()]);
-    let expired = ca.issue("old", &server, Validity { not_before: an_hour_ago - HOUR, not_after: an_hour_ago });
+    let expired =
+        ca.issue("old", &server, Validity { not_before: an_hour_ago - HOUR, not_after: an_hour_ago });
     let expired = TlsProxy::start(expired, &region).await;
     let plaintext_endpoint = valid_proxy.endpoint().replace("https", "http");
     let tls_to_plain = region.endpoint().replace("http", "https");
 
     for (endpoint, tls, expected) in [
-        (valid_proxy.endpoint(), trusting(&other_ca), "is signed by an unknown CA, which is not among the CAs in"),
+        (
+            valid_proxy.endpoint(),
+            trusting(&other_ca),
+            "is signed by an unknown CA, which is not among the CAs in",
+        ),
         (valid_proxy.endpoint(), TlsOptions::default(), "--tls-ca"),
         (wrong_host.endpoint(), trusting(&ca), "is for db.example, not for 127.0.0.1"),
         (expired.endpoint(), trusting(&ca), "expired at"),
@@ -139,7 +145,8 @@ async fn handshake_failures_are_explained_immediately() {
         assert!(started.elapsed() < FAIL_FAST_LIMIT, "{text}: after {:?}", started.elapsed());
     }
     // An untrusted node does not stop the client from trying the next one.
-    let two_node_client = client(&[wrong_host.endpoint(), valid_proxy.endpoint()]).with_tls(&trusting(&ca)).unwrap();
+    let two_node_client =
+        client(&[wrong_host.endpoint(), valid_proxy.endpoint()]).with_tls(&trusting(&ca)).unwrap();
     assert_eq!(two_node_client.admin().list_streams().await.unwrap().len(), 1);
 }
 
@@ -153,13 +160,17 @@ async fn revoked_certificate_fails_immediately() {
         std::fs::write(&crl, ca.authority.sign_revocation_list(None, revoked).unwrap()).unwrap();
     };
     revoke(&[]);
-    let server_files =
-        TlsFiles { ca: Some(ca.certificate_path.clone()), crl: Some(crl.clone()), ..ca.issue_for_server("127.0.0.1") };
+    let server_files = TlsFiles {
+        ca: Some(ca.certificate_path.clone()),
+        crl: Some(crl.clone()),
+        ..ca.issue_for_server("127.0.0.1")
+    };
     let proxy = TlsProxy::start(server_files, &region).await;
     let client_files = ca.issue("billing", &Subject::Service("billing".into()), Validity::lasting(HOUR));
     let certificate = client_files.certificate.unwrap();
-    let tls =
-        TlsOptions::default().with_ca(&ca.certificate_path).with_certificate(&certificate, client_files.key.unwrap());
+    let tls = TlsOptions::default()
+        .with_ca(&ca.certificate_path)
+        .with_certificate(&certificate, client_files.key.unwrap());
     let client = client(&[proxy.endpoint()]).with_tls(&tls).unwrap();
     let publisher = client.publisher("s", PublisherOptions::default()).await.unwrap();
     publisher.send(Event::new("before")).await.unwrap().await.unwrap();
@@ -193,7 +204,8 @@ async fn running_client_reloads_ca() {
     let (dir, region) = (TempDir::new().unwrap(), FakeServer::start(72, 1));
     let (ca, new_ca) = (Ca::new(&dir, "ca"), Ca::new(&dir, "next"));
     let proxy = TlsProxy::start(ca.issue_for_server("127.0.0.1"), &region).await;
-    let client = client(&[proxy.endpoint()]).with_tls(&TlsOptions::default().with_ca(&ca.certificate_path)).unwrap();
+    let client =
+        client(&[proxy.endpoint()]).with_tls(&TlsOptions::default().with_ca(&ca.certificate_path)).unwrap();
     client.admin().list_streams().await.unwrap();
 
     // Issue a server certificate from the new CA, overwriting the old certificate files.
@@ -209,7 +221,8 @@ fn write_key_file(path: &Path, key: &ApiKey) {
     use std::io::Write as _;
     use std::os::unix::fs::OpenOptionsExt as _;
     let temp_path = path.with_extension("next");
-    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path).unwrap();
+    let mut file =
+        std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path).unwrap();
     file.write_all(key.reveal().as_bytes()).unwrap();
     std::fs::rename(temp_path, path).unwrap();
 }

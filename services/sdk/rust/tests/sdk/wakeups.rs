@@ -31,7 +31,8 @@ async fn starts_new_session_after_server_forgets_producer() {
 async fn starts_new_session_after_long_idle() {
     let server = FakeServer::start(6, 1);
     let one_second = Duration::from_secs(1);
-    let options = PublisherOptions { progress_timeout: one_second, session_idle: one_second, ..small_batch_options() };
+    let options =
+        PublisherOptions { progress_timeout: one_second, session_idle: one_second, ..small_batch_options() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
     publisher.send(Event::new("1")).await.unwrap().await.unwrap();
     sleep(3 * one_second).await;
@@ -61,7 +62,8 @@ async fn detects_unresponsive_node_while_other_partition_backs_off() {
 async fn detects_unresponsive_node_after_new_session() {
     for seed in 0..8 {
         let server = FakeServer::start(seed, 1);
-        let options = PublisherOptions { answer_timeout: Duration::from_millis(500), ..small_batch_options() };
+        let options =
+            PublisherOptions { answer_timeout: Duration::from_millis(500), ..small_batch_options() };
         let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
         publisher.send(Event::new("1")).await.unwrap().await.unwrap();
         server.bus.expire_producers();

@@ -39,8 +39,9 @@ impl FileFormat {
         let name = file.to_string_lossy().to_lowercase();
         let extensions =
             [(".html", Self::Html), (".pdf", Self::Pdf), (".focus.csv", Self::Focus), (".csv", Self::Csv)];
-        let file_format =
-            extensions.into_iter().find_map(|(extension, file_format)| name.ends_with(extension).then_some(file_format));
+        let file_format = extensions
+            .into_iter()
+            .find_map(|(extension, file_format)| name.ends_with(extension).then_some(file_format));
         file_format.ok_or_else(|| {
             Failure::input(format!(
                 "cannot infer the format from the file name {}; add --format html, pdf, csv or focus",

@@ -29,8 +29,8 @@ pub fn detail_page(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page 
     let mut page = Page::default();
     page.line(title(invoice));
     let early_suffix = if invoice.early { ", before the end of the month" } else { "" };
-    let sealed_at_text =
-        (invoice.sealed_at_ms > 0).then(|| format!("{}{early_suffix}", timestamp::format_utc(invoice.sealed_at_ms)));
+    let sealed_at_text = (invoice.sealed_at_ms > 0)
+        .then(|| format!("{}{early_suffix}", timestamp::format_utc(invoice.sealed_at_ms)));
     let rate_card_text = (!invoice.rate_card.is_empty())
         .then(|| format!("{}, version {}", invoice.rate_card, invoice.rate_card_version));
     for (name, value) in [

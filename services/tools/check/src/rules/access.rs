@@ -33,7 +33,8 @@ pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
                 "docs/operate/tls.md#rotate-certificates",
             ));
         }
-        let first_to_expire = condition.certificates.iter().min_by_key(|certificate| certificate.expires_at_ms)?;
+        let first_to_expire =
+            condition.certificates.iter().min_by_key(|certificate| certificate.expires_at_ms)?;
         Some(check_expiry(node, first_to_expire, node_now_ms))
     };
     facts.nodes.iter().filter_map(check_node).collect()
@@ -58,7 +59,11 @@ fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, node_now_ms: u64
     };
     Finding::new(Check::Certificates, verdict, message)
         .at_node(&node.info.region, node.info.id)
-        .with_measurement(time_to_expiry.as_secs_f64(), CERT_EXPIRY_WARNING_THRESHOLD.as_secs_f64(), "seconds")
+        .with_measurement(
+            time_to_expiry.as_secs_f64(),
+            CERT_EXPIRY_WARNING_THRESHOLD.as_secs_f64(),
+            "seconds",
+        )
         .with_advice(
             "Replace the certificate files; the node reloads them automatically",
             "docs/operate/tls.md#rotate-certificates",

@@ -21,7 +21,9 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
         return Vec::new();
     };
     let other_clocks = clocks.iter().filter(|(node, _)| node.info.id != median_node.info.id);
-    other_clocks.map(|(node, clock)| compare_with_median(facts, node, *clock, median_node, median_clock)).collect()
+    other_clocks
+        .map(|(node, clock)| compare_with_median(facts, node, *clock, median_node, median_clock))
+        .collect()
 }
 
 fn compare_with_median(
@@ -43,11 +45,15 @@ fn compare_with_median(
         facts.node_names.label(median_node.info.id),
         human::time(Duration::from_millis(uncertainty_ms)),
     );
-    Finding::new(Check::Clocks, threshold_verdict(min_skew, SKEW_WARNING_THRESHOLD, SKEW_PROBLEM_THRESHOLD), message)
-        .at_node(&node.info.region, node.info.id)
-        .with_measurement(min_skew.as_secs_f64(), SKEW_WARNING_THRESHOLD.as_secs_f64(), "seconds")
-        .with_advice(
-            "Synchronise the clocks of all machines with chrony or systemd-timesyncd",
-            "docs/operate/monitoring.md#production-readiness",
-        )
+    Finding::new(
+        Check::Clocks,
+        threshold_verdict(min_skew, SKEW_WARNING_THRESHOLD, SKEW_PROBLEM_THRESHOLD),
+        message,
+    )
+    .at_node(&node.info.region, node.info.id)
+    .with_measurement(min_skew.as_secs_f64(), SKEW_WARNING_THRESHOLD.as_secs_f64(), "seconds")
+    .with_advice(
+        "Synchronise the clocks of all machines with chrony or systemd-timesyncd",
+        "docs/operate/monitoring.md#production-readiness",
+    )
 }

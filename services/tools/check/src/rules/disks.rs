@@ -61,7 +61,8 @@ fn check_node_space(node: &NodeFacts) -> Option<Finding> {
     }
     let finding = Finding::new(
         Check::DiskSpace,
-        threshold_verdict(used_percent, DISK_USED_WARNING_PERCENT, DISK_USED_PROBLEM_PERCENT).max(forecast_verdict),
+        threshold_verdict(used_percent, DISK_USED_WARNING_PERCENT, DISK_USED_PROBLEM_PERCENT)
+            .max(forecast_verdict),
         message,
     );
     let finding = finding.at_node(&node.info.region, node.info.id).with_measurement(

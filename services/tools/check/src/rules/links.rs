@@ -17,7 +17,8 @@ const MAX_LINK_UTILISATION: f64 = 0.7;
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let links = facts.overview.links.iter();
     // Links of an unreachable region are covered by that region's own finding.
-    let reachable_links = links.filter(|link| facts.is_reachable(&link.origin) && facts.is_reachable(&link.region));
+    let reachable_links =
+        links.filter(|link| facts.is_reachable(&link.origin) && facts.is_reachable(&link.region));
     reachable_links.filter_map(|link| check_link(facts, link)).collect()
 }
 
@@ -43,10 +44,11 @@ fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
             new_finding(Verdict::Problem, format!("no events are arriving from {origin}"))
                 .with_advice("Check the network between the two regions", network_manual_link)
         }
-        State::Relayed => {
-            new_finding(Verdict::Warning, format!("events from {origin} are relayed through {}", status.relay))
-                .with_advice("Check the direct network link between the two regions", network_manual_link)
-        }
+        State::Relayed => new_finding(
+            Verdict::Warning,
+            format!("events from {origin} are relayed through {}", status.relay),
+        )
+        .with_advice("Check the direct network link between the two regions", network_manual_link),
         State::CatchingUp if link.caught_up_in_ms.is_none() && lag >= MAX_MIRROR_LAG => {
             let lag_text = human::approx_time(lag);
             new_finding(
@@ -82,7 +84,8 @@ impl LinkLoad {
         let nodes = facts.nodes_in_service(&link.region).filter_map(|node| node.settings());
         // Sum over the nodes, because each has its own connection for the shards it leads. Count half of each
         // flow-control credit, because only that much is in flight under packet loss.
-        let in_flight_bytes: f64 = nodes.map(|settings| settings.limits.link_credit_bytes.0 as f64 / 2.0).sum();
+        let in_flight_bytes: f64 =
+            nodes.map(|settings| settings.limits.link_credit_bytes.0 as f64 / 2.0).sum();
         let capacity_bytes_per_sec = in_flight_bytes / round_trip.max(Duration::from_micros(1)).as_secs_f64();
         (in_flight_bytes > 0.0).then_some(Self { peak_bytes_per_sec, capacity_bytes_per_sec, round_trip })
     }
@@ -106,7 +109,11 @@ impl LinkLoad {
         };
         Finding::new(Check::Links, verdict, message)
             .in_region(&link.region)
-            .with_measurement(peak_bytes_per_sec, capacity_bytes_per_sec * MAX_LINK_UTILISATION, "bytes/second")
+            .with_measurement(
+                peak_bytes_per_sec,
+                capacity_bytes_per_sec * MAX_LINK_UTILISATION,
+                "bytes/second",
+            )
             .with_advice(
                 "Increase limits.link_credit_bytes in the receiving region",
                 "docs/operate/configuration.md#high-latency-links-between-regions",

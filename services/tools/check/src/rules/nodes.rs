@@ -46,7 +46,10 @@ fn check_node(node: &NodeFacts) -> Option<Finding> {
         Result::Ok(_) => match node.info.unreached.first() {
             Some(failed_address) => (
                 Problem,
-                format!("unreachable at its advertised address {}: {}", failed_address.address, failed_address.why),
+                format!(
+                    "unreachable at its advertised address {}: {}",
+                    failed_address.address, failed_address.why
+                ),
                 "Correct the advertised address",
                 "docs/operate/nodes.md#change-a-nodes-addresses",
             ),

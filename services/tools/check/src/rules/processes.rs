@@ -15,7 +15,11 @@ pub fn check_open_files(facts: &ClusterFacts) -> Vec<Finding> {
         let condition = node.condition()?;
         let (open_files, open_file_limit) = (condition.open_files?, condition.most_open_files?);
         let used_percent = open_files.saturating_mul(100) / open_file_limit.max(1);
-        let message = format!("{} of {} allowed files are open", human::count(open_files), human::count(open_file_limit));
+        let message = format!(
+            "{} of {} allowed files are open",
+            human::count(open_files),
+            human::count(open_file_limit)
+        );
         let finding = Finding::new(
             Check::OpenFiles,
             threshold_verdict(used_percent, OPEN_FILES_WARNING_PERCENT, OPEN_FILES_PROBLEM_PERCENT),

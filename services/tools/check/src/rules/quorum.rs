@@ -49,7 +49,10 @@ fn check_node_count(facts: &ClusterFacts, region: &str) -> Finding {
             };
             (
                 Verdict::Ok,
-                format!("{node_count} nodes, of which {} can fail at the same time{even_note}", (node_count - 1) / 2),
+                format!(
+                    "{node_count} nodes, of which {} can fail at the same time{even_note}",
+                    (node_count - 1) / 2
+                ),
             )
         }
     };
@@ -75,9 +78,14 @@ fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
         ),
         even_count if even_count.is_multiple_of(2) => {
             let odd_count = even_count - 1;
-            (Verdict::Warning, format!("{even_count} replicas per shard tolerate no more failures than {odd_count}"))
+            (
+                Verdict::Warning,
+                format!("{even_count} replicas per shard tolerate no more failures than {odd_count}"),
+            )
         }
-        odd_count => (Verdict::Ok, format!("{odd_count} replicas per shard, of which {} can fail", odd_count / 2)),
+        odd_count => {
+            (Verdict::Ok, format!("{odd_count} replicas per shard, of which {} can fail", odd_count / 2))
+        }
     };
     let finding = Finding::new(Check::Quorum, verdict, message).in_region(region);
     Some(finding.with_advice(
@@ -126,7 +134,8 @@ fn check_catalog(facts: &ClusterFacts) -> Option<Finding> {
     let (verdict, message) = if critical_regions.is_empty() {
         (Verdict::Ok, "streams can be created and deleted while any one region is down".to_owned())
     } else {
-        let message = format!("while {} is down, no stream can be created or deleted", critical_regions.join(" or "));
+        let message =
+            format!("while {} is down, no stream can be created or deleted", critical_regions.join(" or "));
         (Verdict::Warning, message)
     };
     let finding = Finding::new(Check::Quorum, verdict, message);

@@ -18,10 +18,13 @@ pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
     }
     let (verdict, message) = match nodes_by_version.keys().next() {
         None => return Vec::new(),
-        Some(only_version) if nodes_by_version.len() == 1 => (Verdict::Ok, format!("all nodes run version {only_version}")),
+        Some(only_version) if nodes_by_version.len() == 1 => {
+            (Verdict::Ok, format!("all nodes run version {only_version}"))
+        }
         Some(_) => {
-            let entries =
-                nodes_by_version.iter().map(|(version, nodes)| format!("{version} on {}", facts.node_names.labels(nodes)));
+            let entries = nodes_by_version
+                .iter()
+                .map(|(version, nodes)| format!("{version} on {}", facts.node_names.labels(nodes)));
             (Verdict::Warning, format!("versions differ: {}", entries.collect::<Vec<_>>().join("; ")))
         }
     };
@@ -37,7 +40,8 @@ fn check_feature_level(facts: &ClusterFacts) -> Option<Finding> {
     let levels =
         || facts.nodes.iter().filter_map(|node| Some((node.info.id, node.condition()?.max_feature_level)));
     let highest_level = levels().map(|(_, level)| level).max()?;
-    let outdated_nodes: Vec<u32> = levels().filter(|(_, level)| *level < highest_level).map(|(node, _)| node).collect();
+    let outdated_nodes: Vec<u32> =
+        levels().filter(|(_, level)| *level < highest_level).map(|(node, _)| node).collect();
     if outdated_nodes.is_empty() {
         return None;
     }
@@ -110,10 +114,14 @@ fn check_election_timeout(facts: &ClusterFacts, node: &NodeFacts) -> Option<Find
             ),
         )
     } else {
-        (Verdict::Ok, format!("raft.election_min is {configured_timeout}; at least {required_timeout} is required"))
+        (
+            Verdict::Ok,
+            format!("raft.election_min is {configured_timeout}; at least {required_timeout} is required"),
+        )
     };
     let finding = Finding::new(Check::Settings, verdict, message).at_node(&node.info.region, node.info.id);
-    let finding = finding.with_measurement(to_seconds(configured_timeout), to_seconds(required_timeout), "seconds");
+    let finding =
+        finding.with_measurement(to_seconds(configured_timeout), to_seconds(required_timeout), "seconds");
     Some(finding.with_advice(
         "Increase raft.election_min on all nodes",
         "docs/operate/configuration.md#high-latency-links-between-regions",

@@ -14,29 +14,38 @@ fn check_region(facts: &ClusterFacts, region: &RegionFacts) -> Finding {
     let shards = &region.shards.shards;
     let count_shards =
         |predicate: &dyn Fn(&Shard) -> bool| shards.iter().filter(|shard| predicate(shard)).count() as u64;
-    let expected_replicas = facts.nodes_in_service(&region.name).count().min(region.topology.replication as usize);
+    let expected_replicas =
+        facts.nodes_in_service(&region.name).count().min(region.topology.replication as usize);
     let leaderless_count = count_shards(&|shard| shard.leader.is_none());
     let damaged_count = count_shards(&|shard| shard.damaged);
-    let under_replicated = count_shards(&|shard| !shard.members.is_empty() && shard.members.len() < expected_replicas);
-    let new_finding = |verdict, message| Finding::new(Check::Shards, verdict, message).in_region(&region.name);
+    let under_replicated =
+        count_shards(&|shard| !shard.members.is_empty() && shard.members.len() < expected_replicas);
+    let new_finding =
+        |verdict, message| Finding::new(Check::Shards, verdict, message).in_region(&region.name);
     if leaderless_count > 0 {
         let message = format!(
             "{} without a leader; a shard needs a leader to accept events",
             human::pluralise(leaderless_count, "shard")
         );
-        new_finding(Verdict::Problem, message).with_measurement(leaderless_count as f64, 1.0, "shards").with_advice(
-            "Start the nodes that are down; a majority of each shard's replicas must be running",
-            "docs/operate/runbook.md#meridianshardwithoutleader",
-        )
+        new_finding(Verdict::Problem, message)
+            .with_measurement(leaderless_count as f64, 1.0, "shards")
+            .with_advice(
+                "Start the nodes that are down; a majority of each shard's replicas must be running",
+                "docs/operate/runbook.md#meridianshardwithoutleader",
+            )
     } else if damaged_count > 0 {
         let message = format!("one node has damaged logs for {}", human::pluralise(damaged_count, "shard"));
-        new_finding(Verdict::Problem, message).with_measurement(damaged_count as f64, 1.0, "shards").with_advice(
-            "Make sure that all nodes are running; the logs are repaired from other replicas",
-            "docs/operate/failures.md#data-is-damaged",
-        )
+        new_finding(Verdict::Problem, message)
+            .with_measurement(damaged_count as f64, 1.0, "shards")
+            .with_advice(
+                "Make sure that all nodes are running; the logs are repaired from other replicas",
+                "docs/operate/failures.md#data-is-damaged",
+            )
     } else if under_replicated > 0 {
-        let message =
-            format!("{} with fewer than {expected_replicas} replicas", human::pluralise(under_replicated, "shard"));
+        let message = format!(
+            "{} with fewer than {expected_replicas} replicas",
+            human::pluralise(under_replicated, "shard")
+        );
         new_finding(Verdict::Warning, message)
             .with_measurement(under_replicated as f64, 1.0, "shards")
             .with_advice(

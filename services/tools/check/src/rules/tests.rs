@@ -73,7 +73,10 @@ fn healthy_node(id: u32, region: &str) -> NodeFacts {
         ..GetNodeResponse::default()
     };
     let clock = Some(ClockReading { ahead_ms: 700, uncertainty_ms: 40 });
-    NodeFacts { info, report: Ok(NodeReport { response, settings: Some(secure_settings(id, region)), clock }) }
+    NodeFacts {
+        info,
+        report: Ok(NodeReport { response, settings: Some(secure_settings(id, region)), clock }),
+    }
 }
 
 /// Returns the facts of three regions with three nodes each, which pass all checks.
@@ -100,7 +103,8 @@ fn healthy_cluster() -> ClusterFacts {
     let links =
         pairs.filter(|(origin, region)| origin != region).map(|(origin, region)| link(origin, region));
     let region_facts = |name: &&str| {
-        let members: Vec<u32> = node_infos.iter().filter(|row| row.region == **name).map(|row| row.id).collect();
+        let members: Vec<u32> =
+            node_infos.iter().filter(|row| row.region == **name).map(|row| row.id).collect();
         let shard = Shard { leader: members.first().copied(), members, ..Shard::default() };
         RegionFacts {
             name: (*name).into(),
@@ -258,8 +262,14 @@ const CASES: &[Case] = &[
         |facts| condition_mut(facts, 2).quarantined_frames = 3,
         &[(Check::Data, Problem, "3", "3 frames damaged and not yet repaired")],
     ),
-    (|facts| shrink_region(facts, "us", 2), &[(Check::Quorum, Warning, "us", "two nodes: a majority needs both")]),
-    (|facts| shrink_region(facts, "us", 1), &[(Check::Quorum, Warning, "us", "one node: if the node goes down")]),
+    (
+        |facts| shrink_region(facts, "us", 2),
+        &[(Check::Quorum, Warning, "us", "two nodes: a majority needs both")],
+    ),
+    (
+        |facts| shrink_region(facts, "us", 1),
+        &[(Check::Quorum, Warning, "us", "one node: if the node goes down")],
+    ),
     (
         |facts| {
             shrink_region(facts, "eu", 0);
@@ -450,7 +460,10 @@ fn skipping_development_check_runs_readiness_checks() {
         |skip: &[Check]| evaluate(&facts, skip).iter().map(|finding| finding.check).collect::<Vec<_>>();
     assert!(!checks(&[]).contains(&Check::Clocks), "it follows from the first");
     let checks_run = checks(&[Check::Development]);
-    assert!(checks_run.contains(&Check::Clocks) && !checks_run.contains(&Check::Development), "{checks_run:?}");
+    assert!(
+        checks_run.contains(&Check::Clocks) && !checks_run.contains(&Check::Development),
+        "{checks_run:?}"
+    );
 }
 
 #[test]

@@ -10,7 +10,11 @@ const CONTEXTS_TABLE_KEY: &str = "contexts";
 ///
 /// # Errors
 /// Fails if `text` is not valid TOML.
-pub(super) fn apply_changes(text: &str, old_contexts: &Contexts, new_contexts: &Contexts) -> Result<String, TomlError> {
+pub(super) fn apply_changes(
+    text: &str,
+    old_contexts: &Contexts,
+    new_contexts: &Contexts,
+) -> Result<String, TomlError> {
     let mut file: DocumentMut = text.parse()?;
     if old_contexts.current != new_contexts.current {
         match &new_contexts.current {
@@ -19,9 +23,14 @@ pub(super) fn apply_changes(text: &str, old_contexts: &Contexts, new_contexts: &
         }
     }
     let is_new = |name: &&ContextName| !old_contexts.contexts.contains_key(*name);
-    let removed_contexts = old_contexts.contexts.iter().filter(|(name, _)| !new_contexts.contexts.contains_key(*name));
+    let removed_contexts =
+        old_contexts.contexts.iter().filter(|(name, _)| !new_contexts.contexts.contains_key(*name));
     for (name, context) in removed_contexts {
-        let renamed_to = new_contexts.contexts.keys().filter(is_new).find(|new_name| new_contexts.contexts[*new_name] == *context);
+        let renamed_to = new_contexts
+            .contexts
+            .keys()
+            .filter(is_new)
+            .find(|new_name| new_contexts.contexts[*new_name] == *context);
         match renamed_to {
             Some(new_name) => rename_context(&mut file, name.as_str(), new_name.as_str()),
             None => remove_context(&mut file, name.as_str()),
@@ -103,7 +112,8 @@ fn remove_current(file: &mut DocumentMut) {
 /// Keeps comments that stood above a removed item but were separated from it by a blank line. They move above the next
 /// table, or to the end of the file.
 fn keep_detached_comments(file: &mut DocumentMut, prefix: &str, position: isize) {
-    let Some((detached_comments, _)) = prefix.rsplit_once("\n\n").filter(|(detached_comments, _)| !detached_comments.trim().is_empty())
+    let Some((detached_comments, _)) =
+        prefix.rsplit_once("\n\n").filter(|(detached_comments, _)| !detached_comments.trim().is_empty())
     else {
         return;
     };
@@ -167,7 +177,9 @@ endpoints = ["http://127.0.0.1:7401"]
         assert_eq!(apply_edit(FILE, |_| {}), FILE);
         let after_select = apply_edit(FILE, |contexts| contexts.select(&context_name("lab")).unwrap());
         assert_eq!(after_select, FILE.replace("\"prod\" # not lab", "\"lab\" # not lab"));
-        let after_rename = apply_edit(FILE, |contexts| contexts.rename(&context_name("prod"), context_name("shop")).unwrap());
+        let after_rename = apply_edit(FILE, |contexts| {
+            contexts.rename(&context_name("prod"), context_name("shop")).unwrap()
+        });
         assert_eq!(
             after_rename,
             FILE.replace("\"prod\" #", "\"shop\" #").replace("contexts.prod", "contexts.shop")
@@ -204,7 +216,8 @@ endpoints = ["http://127.0.0.1:7401"]
             !without_prod.contains("most of the time") && !without_prod.contains("Ask ops"),
             "{without_prod}"
         );
-        let without_both = apply_edit(&without_prod, |contexts| _ = contexts.delete(&context_name("lab")).unwrap());
+        let without_both =
+            apply_edit(&without_prod, |contexts| _ = contexts.delete(&context_name("lab")).unwrap());
         assert!(
             without_both.contains("# Clusters of the shop.\n") && without_both.contains("# The end."),
             "{without_both}"
@@ -223,6 +236,8 @@ endpoints = ["http://127.0.0.1:7401"]
         });
         assert_eq!(after_region_change, inline_table_text.replace("us", "ap"));
         apply_edit(inline_table_text, |contexts| _ = contexts.delete(&context_name("lab")).unwrap());
-        apply_edit(inline_table_text, |contexts| contexts.add(context_name("new"), Context::default(), false).unwrap());
+        apply_edit(inline_table_text, |contexts| {
+            contexts.add(context_name("new"), Context::default(), false).unwrap()
+        });
     }
 }

@@ -60,16 +60,17 @@ impl Connection {
     /// Returns the highest of `versions` that the broker supports.
     pub fn negotiate_version<R: Request>(&self, versions: RangeInclusive<i16>) -> Result<i16, ImportError> {
         let supported_versions = self.api_versions.get(&R::KEY);
-        versions.rev().find(|version| supported_versions.is_some_and(|range| range.contains(version))).ok_or_else(
-            || {
+        versions
+            .rev()
+            .find(|version| supported_versions.is_some_and(|range| range.contains(version)))
+            .ok_or_else(|| {
                 let name = ApiKey::try_from(R::KEY).map(|key| format!("{key:?}")).unwrap_or_default();
                 ImportError::Rejected(format!(
                     "{} does not support a compatible version of the {name} request: specify a broker (not a \
                  controller) that runs Kafka 1.1 or later",
                     self.address
                 ))
-            },
-        )
+            })
     }
 
     pub async fn call<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, ImportError> {
@@ -178,7 +179,10 @@ impl Connection {
         let (client_final, expected_signature) = scram
             .client_final(&self.sasl_step(credentials, scram.client_first()).await?)
             .ok_or_else(verification_error)?;
-        if scram::verify_server_signature(&self.sasl_step(credentials, client_final).await?, &expected_signature) {
+        if scram::verify_server_signature(
+            &self.sasl_step(credentials, client_final).await?,
+            &expected_signature,
+        ) {
             Ok(())
         } else {
             Err(verification_error())
@@ -208,7 +212,8 @@ impl Connection {
 }
 
 async fn dial(address: &Address, settings: &KafkaSettings) -> Result<MaybeTlsStream<TcpStream>, ImportError> {
-    let connect_result = timeout(HANDSHAKE_TIMEOUT, TcpStream::connect((address.host.as_str(), address.port))).await;
+    let connect_result =
+        timeout(HANDSHAKE_TIMEOUT, TcpStream::connect((address.host.as_str(), address.port))).await;
     let stream = connect_result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let stream = stream.and_then(|stream| stream.set_nodelay(true).map(|()| stream)).map_err(|error| {
         ImportError::Unreachable(match error.kind() {

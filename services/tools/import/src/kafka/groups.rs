@@ -55,7 +55,11 @@ impl KafkaClient {
         stream::iter(requests).buffered(MAX_CONCURRENT_GROUP_QUERIES).try_collect().await
     }
 
-    async fn describe_group(&self, broker: BrokerId, listed_group: ListedGroup) -> Result<Group, ImportError> {
+    async fn describe_group(
+        &self,
+        broker: BrokerId,
+        listed_group: ListedGroup,
+    ) -> Result<Group, ImportError> {
         let id = listed_group.group_id;
         let subject = || format!("group {}", id.as_str());
         let has_members = match listed_group.group_state.as_str() {
@@ -130,7 +134,8 @@ mod tests {
             response_header.encode(&mut response, key.response_header_version(version)).unwrap();
             let encode_result = match key {
                 ApiKey::ApiVersions => {
-                    let api_version = |key| ApiVersion::default().with_api_key(key as i16).with_max_version(7);
+                    let api_version =
+                        |key| ApiVersion::default().with_api_key(key as i16).with_max_version(7);
                     let supported_apis = [ApiKey::ListGroups, ApiKey::OffsetFetch].map(api_version);
                     ApiVersionsResponse::default()
                         .with_api_keys(supported_apis.into())

@@ -85,11 +85,12 @@ impl KafkaClient {
         };
         let mut requests = Vec::new();
         for (leader, topic_partitions) in partitions_by_leader {
-            let topics = topic_partitions.chunk_by(|previous, next| previous.topic == next.topic).map(|item| {
-                ListOffsetsTopic::default()
-                    .with_name(item[0].topic_name())
-                    .with_partitions(item.iter().map(partition).collect())
-            });
+            let topics =
+                topic_partitions.chunk_by(|previous, next| previous.topic == next.topic).map(|item| {
+                    ListOffsetsTopic::default()
+                        .with_name(item[0].topic_name())
+                        .with_partitions(item.iter().map(partition).collect())
+                });
             let request = ListOffsetsRequest::default()
                 .with_replica_id(BrokerId(-1))
                 .with_isolation_level(if spec == OffsetSpec::Stable { READ_COMMITTED } else { 0 })

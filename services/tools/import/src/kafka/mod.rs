@@ -35,7 +35,12 @@ pub(crate) struct KafkaClient {
 impl KafkaClient {
     /// Creates a client without connecting.
     pub fn new(settings: KafkaSettings) -> Self {
-        Self { settings, broker_addresses: Mutex::default(), last_responder: Mutex::default(), idle_connections: Mutex::default() }
+        Self {
+            settings,
+            broker_addresses: Mutex::default(),
+            last_responder: Mutex::default(),
+            idle_connections: Mutex::default(),
+        }
     }
 
     /// Sends a request to a broker, in the highest of `versions` that it supports.

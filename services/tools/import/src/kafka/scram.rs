@@ -33,7 +33,8 @@ impl<'a> Scram<'a> {
     pub fn client_final(&self, server_first: &str) -> Option<(String, hmac::Tag)> {
         let nonce = attribute(server_first, "r=").filter(|nonce| nonce.starts_with(self.nonce))?;
         let salt = STANDARD.decode(attribute(server_first, "s=")?).ok()?;
-        let iterations = attribute(server_first, "i=")?.parse().ok().filter(|count| ALLOWED_ITERATIONS.contains(count))?;
+        let iterations =
+            attribute(server_first, "i=")?.parse().ok().filter(|count| ALLOWED_ITERATIONS.contains(count))?;
         let (pbkdf2_algorithm, hmac_algorithm) = match self.credentials.mechanism {
             SaslMechanism::ScramSha512 => (pbkdf2::PBKDF2_HMAC_SHA512, hmac::HMAC_SHA512),
             _ => (pbkdf2::PBKDF2_HMAC_SHA256, hmac::HMAC_SHA256),
@@ -50,7 +51,8 @@ impl<'a> Scram<'a> {
         let final_without_proof = format!("c=biws,r={nonce}");
         let auth_message = format!("{},{server_first},{final_without_proof}", self.client_first_bare());
         let key = sign(&salted_password, "Client Key");
-        let signature = sign(digest::digest(hmac_algorithm.digest_algorithm(), key.as_ref()).as_ref(), &auth_message);
+        let signature =
+            sign(digest::digest(hmac_algorithm.digest_algorithm(), key.as_ref()).as_ref(), &auth_message);
         let proof: Vec<u8> = key.as_ref().iter().zip(signature.as_ref()).map(|(a, b)| a ^ b).collect();
         let expected_signature = sign(sign(&salted_password, "Server Key").as_ref(), &auth_message);
         Some((format!("{final_without_proof},p={}", STANDARD.encode(proof)), expected_signature))
@@ -90,11 +92,17 @@ mod tests {
         let server_first = format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096");
         let (client_final, expected_signature) = scram.client_final(&server_first).unwrap();
         assert_eq!(client_final, format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="));
-        assert!(verify_server_signature("v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=", &expected_signature));
+        assert!(verify_server_signature(
+            "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=",
+            &expected_signature
+        ));
         assert!(
-            !verify_server_signature("v=", &expected_signature) && !verify_server_signature("e=other-error", &expected_signature)
+            !verify_server_signature("v=", &expected_signature)
+                && !verify_server_signature("e=other-error", &expected_signature)
         );
-        for invalid_message in [server_first.replace("rOpr", "xxxx"), server_first.replace("4096", "1"), String::new()] {
+        for invalid_message in
+            [server_first.replace("rOpr", "xxxx"), server_first.replace("4096", "1"), String::new()]
+        {
             assert!(scram.client_final(&invalid_message).is_none(), "{invalid_message}");
         }
     }

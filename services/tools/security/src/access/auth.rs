@@ -123,7 +123,8 @@ async fn who_am_i(args: WhoAmI) -> Outcome {
 }
 
 async fn check_permission(args: Can) -> Outcome {
-    let (admin, resource) = (args.connection.admin()?, args.connection.qualified_resource(&args.resource).await?);
+    let (admin, resource) =
+        (args.connection.admin()?, args.connection.qualified_resource(&args.resource).await?);
     let response = admin.check_access(args.principal.as_deref(), args.permission.as_str(), &resource).await?;
     if response.allowed {
         output::line("yes")?;

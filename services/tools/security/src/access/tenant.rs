@@ -46,7 +46,8 @@ pub async fn run(command: Command) -> Outcome {
             // The organisations are needed only for a billing notice, so ignore errors: the caller may lack access,
             // and older nodes have no organisations.
             let organisations = admin.list_organisations().await.unwrap_or_default();
-            let billed_organisation = organisations.iter().find(|row| row.tenants.iter().any(|tenant| tenant.name == name));
+            let billed_organisation =
+                organisations.iter().find(|row| row.tenants.iter().any(|tenant| tenant.name == name));
             let was_deleted = admin.delete_tenant(&name).await?;
             if let Some(billed_organisation) = billed_organisation.filter(|_| was_deleted) {
                 eprintln!(

@@ -22,7 +22,8 @@ pub(crate) async fn describe_node(
     })?;
     let node_info = admin.node_info();
     let condition = node_info.readiness_facts(request.measure).await;
-    let quarantined_frames: u64 = admin.host().all_shards().iter().map(|shard| shard.quarantine_counts().0).sum();
+    let quarantined_frames: u64 =
+        admin.host().all_shards().iter().map(|shard| shard.quarantine_counts().0).sum();
     let metrics = node_info.metrics().await;
     Ok(v1::GetNodeResponse {
         node: Some(node),
@@ -33,7 +34,7 @@ pub(crate) async fn describe_node(
         condition: Some(v1::NodeCondition {
             asked_at_ms,
             max_feature_level: MAX_FEATURE_LEVEL,
-             quarantined_frames,
+            quarantined_frames,
             // Read the clock last, just before the response is sent.
             answered_at_ms: admin.clock().now().0,
             ..condition

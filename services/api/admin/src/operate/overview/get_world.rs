@@ -27,11 +27,13 @@ pub(crate) async fn cluster_overview(
     };
     let nodes = admin.node_rows();
     let reports = region_rows.into_iter().map(|catalog_entry| {
-        let (status, error) = admin.reads().overview_state().cached_status(id(&catalog_entry), history_start_ms);
+        let (status, error) =
+            admin.reads().overview_state().cached_status(id(&catalog_entry), history_start_ms);
         let nodes = nodes.iter().filter(|node| node.region == catalog_entry.name);
         let nodes = nodes.map(|node| v1::WorldNode { node: Some(node.clone()), usage: None }).collect();
         let v1::Region { id, name, incarnation, shards } = catalog_entry;
-        let catalog_entry = v1::WorldRegion { id, name, incarnation, shards, nodes, ..v1::WorldRegion::default() };
+        let catalog_entry =
+            v1::WorldRegion { id, name, incarnation, shards, nodes, ..v1::WorldRegion::default() };
         RegionReport { catalog_entry, status, error }
     });
     let (regions, links) = build_overview(&reports.collect::<Vec<_>>());

@@ -40,7 +40,8 @@ pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWor
         node_rows.push(v1::WorldNode { node: Some(node), usage });
         inbound_links.extend(links);
     }
-    let region = admin.region_rows().into_iter().find(|row| row.name == local_region_name).unwrap_or_default();
+    let region =
+        admin.region_rows().into_iter().find(|row| row.name == local_region_name).unwrap_or_default();
     let parts = RegionStatusParts {
         region,
         inbound: merge_links(inbound_links),

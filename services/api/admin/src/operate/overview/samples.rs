@@ -34,7 +34,9 @@ pub async fn run_overview_sampler(admin: Admin) {
         }
         // A failed region sample is retried on every tick, so that a starting node takes its first as soon as it is
         // ready.
-        if last_region_period != Some(sample_period) && sample_region(&admin, sample_period * SAMPLE_INTERVAL_MS).await {
+        if last_region_period != Some(sample_period)
+            && sample_region(&admin, sample_period * SAMPLE_INTERVAL_MS).await
+        {
             last_region_period = Some(sample_period);
         }
     }

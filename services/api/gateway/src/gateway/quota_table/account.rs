@@ -253,8 +253,11 @@ mod tests {
         let (original_account, started_at) = (account("tenant:shop", ingress(1000), None), Instant::now());
         let quotas = |account: &Arc<Account>| CallerQuotas::new([Some(account.clone()), None], started_at);
         quotas(&original_account).consume(LimitKind::Ingress, 9000);
-        let same_rate_account =
-            account("tenant:shop", v1::Quota { connections: Some(1), ..ingress(1000) }, Some(&original_account));
+        let same_rate_account = account(
+            "tenant:shop",
+            v1::Quota { connections: Some(1), ..ingress(1000) },
+            Some(&original_account),
+        );
         assert_eq!(quotas(&same_rate_account).wait_time(PUBLISH_LIMITS), Duration::from_secs(8));
         let mut throttle = quotas(&same_rate_account).throttle(PUBLISH_LIMITS).unwrap();
         let raised_rate_account = account("tenant:shop", ingress(1001), Some(&same_rate_account));
@@ -267,7 +270,8 @@ mod tests {
 
     #[tokio::test]
     async fn connection_quota_counts_connections_on_other_nodes() {
-        let shop_account = account("tenant:shop", v1::Quota { connections: Some(3), ..v1::Quota::default() }, None);
+        let shop_account =
+            account("tenant:shop", v1::Quota { connections: Some(3), ..v1::Quota::default() }, None);
         let (allowance, peer_demand) =
             (&shop_account.allowances[0], v1::QuotaDemand { used: 2, ..Default::default() });
         let peers = PeerDemands { demands: &[&peer_demand], local_index: 1, node_count: 2 };
@@ -276,7 +280,8 @@ mod tests {
         let quotas = CallerQuotas::new([Some(shop_account.clone()), None], Instant::now());
         let (first_connection, second_connection) = (Connection::default(), Connection::default());
         assert!(
-            quotas.admit_connection(Some(&first_connection)).is_ok() && quotas.admit_connection(Some(&second_connection)).is_err()
+            quotas.admit_connection(Some(&first_connection)).is_ok()
+                && quotas.admit_connection(Some(&second_connection)).is_err()
         );
         assert_eq!(refresh().map(|demand| (demand.used, demand.reached)), Some((1, true)));
         assert_eq!(allowance.status().used, Some(3));

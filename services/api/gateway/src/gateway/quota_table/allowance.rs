@@ -91,7 +91,8 @@ impl Allowance {
         if previous.is_none() {
             usage.connection_slots.set_limit(limit);
         }
-        let refill_clock = ArcSwap::from_pointee(RefillClock::new(RateShare::compute(limit, 0.0, &[], 1), now));
+        let refill_clock =
+            ArcSwap::from_pointee(RefillClock::new(RateShare::compute(limit, 0.0, &[], 1), now));
         let (subject, rate_counter, is_retired) =
             (subject.to_owned(), RateCounter::default(), AtomicBool::new(false));
         Self { subject, kind, limit, rate_counter, refill_clock, usage, is_retired }
@@ -192,8 +193,14 @@ impl Allowance {
 
     /// Recomputes this node's share of the limit. `elapsed` is the time since the last refresh.
     pub fn refresh(&self, peers: &PeerDemands<'_>, now: Duration, elapsed: Duration) -> RefreshResult {
-        let LimitUsage { consumed_since_refresh, limited_count, waited_micros, connection_slots, observed_usage, .. } =
-            &*self.usage;
+        let LimitUsage {
+            consumed_since_refresh,
+            limited_count,
+            waited_micros,
+            connection_slots,
+            observed_usage,
+            ..
+        } = &*self.usage;
         let (limited_count, waited) = (limited_count.swap(0, Relaxed), waited_micros.swap(0, Relaxed));
         let mut observed_usage = observed_usage.lock();
         if limited_count > 0 || waited > 0 {
@@ -204,7 +211,11 @@ impl Allowance {
             LimitKind::Connections => {
                 let mut open_connections: Vec<u64> = peers.demands.iter().map(|peer| peer.used).collect();
                 open_connections.insert(peers.local_index, connection_slots.open_connections());
-                connection_slots.set_limit(node_connection_limit(self.limit, &open_connections, peers.local_index));
+                connection_slots.set_limit(node_connection_limit(
+                    self.limit,
+                    &open_connections,
+                    peers.local_index,
+                ));
                 (0.0, Some(open_connections[peers.local_index]))
             }
             LimitKind::Ingress | LimitKind::Egress | LimitKind::Requests => {
@@ -212,12 +223,18 @@ impl Allowance {
                     SMOOTHING_TIME_CONSTANT.as_secs_f64(),
                     (SMOOTHING_TIME_CONSTANT + elapsed).as_secs_f64(),
                 );
-                observed_usage.smoothed_rate_per_sec =
-                    (observed_usage.smoothed_rate_per_sec * old_weight + consumed_since_refresh.swap(0, Relaxed) as f64) / total_weight;
-                (self.update_rate_share(peers, now), Some(observed_usage.smoothed_rate_per_sec.round() as u64))
+                observed_usage.smoothed_rate_per_sec = (observed_usage.smoothed_rate_per_sec * old_weight
+                    + consumed_since_refresh.swap(0, Relaxed) as f64)
+                    / total_weight;
+                (
+                    self.update_rate_share(peers, now),
+                    Some(observed_usage.smoothed_rate_per_sec.round() as u64),
+                )
             }
         };
-        let reached = observed_usage.reached_at.is_some_and(|reached_time| now.saturating_sub(reached_time) < LIMIT_REACHED_HOLD_TIME);
+        let reached = observed_usage
+            .reached_at
+            .is_some_and(|reached_time| now.saturating_sub(reached_time) < LIMIT_REACHED_HOLD_TIME);
         observed_usage.status.is_reached = reached || peers.demands.iter().any(|peer| peer.reached);
         if let Some(local_used) = used {
             let total = peers.demands.iter().fold(local_used, |total, peer| total.saturating_add(peer.used));

@@ -48,11 +48,16 @@ const MAX_INLINE_SPLIT_BYTES: usize = 64 * 1024;
 impl Subscription {
     /// Reads and sends the due lanes. Small reads are sent together, because each send wakes two more tasks and the
     /// reader.
-    pub(super) async fn send_due_lanes(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
+    pub(super) async fn send_due_lanes(
+        &mut self,
+        out: &ResponseStream<ResponseChunk>,
+    ) -> Result<(), CloseReason> {
         self.drain_local_appends();
         for _ in 0..self.plan.due_count().min(MAX_LANES_PER_SEND) {
             match self.deliver_next_lane(out).await {
-                Ok(true) if self.credit_bytes > 0 && self.caller_quotas().wait_time(&[LimitKind::Egress]).is_zero() => {}
+                Ok(true)
+                    if self.credit_bytes > 0
+                        && self.caller_quotas().wait_time(&[LimitKind::Egress]).is_zero() => {}
                 Ok(_) => break,
                 Err(CloseReason::Error(error)) => {
                     // Deliver the events read before the error.
@@ -114,7 +119,8 @@ impl Subscription {
         }
         let is_small = permit.bytes() <= SMALL_READ_BYTES;
         let first_new = batches.iter().find(|batch| batch.next_offset() > due_read.from_offset);
-        let reason = if first_new.is_some_and(|batch| batch.transaction_status == TransactionStatus::Unknown) {
+        let reason = if first_new.is_some_and(|batch| batch.transaction_status == TransactionStatus::Unknown)
+        {
             UNKNOWN_OUTCOME_REASON
         } else {
             NOT_RETAINED_REASON
@@ -128,7 +134,11 @@ impl Subscription {
         if let Some(Gap { first_offset, next_offset }) = gap {
             self.caught_up_sent = false;
             let (lane, reason) = (Some(due_read.lane.into()), reason.to_owned());
-            self.send(out, ResponseKind::Gap(v1::Gap { lane, first: first_offset.0, next: next_offset.0, reason })).await?;
+            self.send(
+                out,
+                ResponseKind::Gap(v1::Gap { lane, first: first_offset.0, next: next_offset.0, reason }),
+            )
+            .await?;
         }
         let selections = self.format.time_filter().select(batches);
         let size = |selections: &BatchSelection| match selections {
@@ -180,7 +190,8 @@ impl Subscription {
                 self.record_delivery(lane, events, bytes * events / total_events);
                 tracker.add(&batch, first);
             }
-            let shared = form.filter(|_| first == batch.base_offset).map(|form| (form, (first, batch.next_offset())));
+            let shared =
+                form.filter(|_| first == batch.base_offset).map(|form| (form, (first, batch.next_offset())));
             if shared.is_some() {
                 self.packer.start_sharing();
             }
@@ -273,7 +284,8 @@ impl Subscription {
         };
         let (batch, newest_by_key) = (batch.clone(), self.key_index.as_ref().map(KeyIndex::newest_by_key));
         let run_split = move || -> Result<BatchSplitter, ApiError> {
-            let mut parts = format.split(lane, batch, first).map_err(|error| damaged_batch_error(lane, first, &error))?;
+            let mut parts =
+                format.split(lane, batch, first).map_err(|error| damaged_batch_error(lane, first, &error))?;
             if let Some(newest_by_key) = newest_by_key {
                 parts.filter_superseded(&mut newest_by_key.lock())?;
             }

@@ -52,7 +52,11 @@ enum KeyScan {
 
 impl KeyIndex {
     pub fn new(newest: NewestByKey) -> Self {
-        Self { newest_by_key: Arc::new(Mutex::new(newest)), unindexed_ranges: Vec::new(), pending_scan: Some(KeyScan::Unread) }
+        Self {
+            newest_by_key: Arc::new(Mutex::new(newest)),
+            unindexed_ranges: Vec::new(),
+            pending_scan: Some(KeyScan::Unread),
+        }
     }
 
     pub fn newest_by_key(&self) -> Arc<Mutex<NewestByKey>> {
@@ -66,7 +70,8 @@ impl KeyIndex {
     /// Schedules a scan if one is needed before `batches` can be delivered, and returns whether it did.
     pub fn schedule_scan_for(&mut self, batches: &[LaneBatch]) -> bool {
         let first_batch = batches.iter().find(|batch| batch.event_count > 0);
-        let since = first_batch.and_then(|first_batch| self.newest_by_key.lock().required_lookback(Hlc(first_batch.hlc)));
+        let since = first_batch
+            .and_then(|first_batch| self.newest_by_key.lock().required_lookback(Hlc(first_batch.hlc)));
         self.pending_scan = since.map(KeyScan::Since);
         self.needs_scan()
     }
@@ -78,7 +83,8 @@ impl Subscription {
         let Some(key_index) = &mut self.key_index else { return Ok(()) };
         let Some(scan) = key_index.pending_scan.take() else { return Ok(()) };
         let scanner = KeyScanner { gateway: self.gateway.clone(), newest_by_key: key_index.newest_by_key() };
-        let (unindexed, cursor) = (std::mem::take(&mut key_index.unindexed_ranges), self.plan.cursor().clone());
+        let (unindexed, cursor) =
+            (std::mem::take(&mut key_index.unindexed_ranges), self.plan.cursor().clone());
         let mut scan_future = Box::pin(async move {
             match scan {
                 KeyScan::Unread => scanner.scan_unread(cursor).await,
@@ -201,11 +207,13 @@ impl KeyScanner {
             let (batches, _permit) = self.read(lane, next).await?;
             next = batches.last().map_or(end, LaneBatch::next_offset);
             // Batches are decompressed one at a time, so one batch's worth of memory is enough.
-            let _decompress_permit = self.gateway.budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
+            let _decompress_permit =
+                self.gateway.budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
             let newest = self.newest_by_key.clone();
             let task = tokio::task::spawn_blocking(move || {
                 let mut newest = newest.lock();
-                let mut events = batches.into_iter().filter(|batch| batch.event_count > 0 && !batch.is_hidden());
+                let mut events =
+                    batches.into_iter().filter(|batch| batch.event_count > 0 && !batch.is_hidden());
                 events.try_for_each(|batch| newest.index_batch(lane, batch))
             });
             task.await.map_err(|_| self.gateway.not_ready_error())??;

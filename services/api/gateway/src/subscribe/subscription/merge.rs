@@ -76,17 +76,30 @@ impl Subscription {
     pub(super) fn update_merge(&mut self, row: &StreamRow, origins: &[Origin]) {
         let Some(merge) = &mut self.merge else { return };
         let (gateway, local_region) = (&self.gateway, self.gateway.host().local_origin().region);
-        let is_mirrored = |origin: &Origin| origin.region != local_region && !row.past_partition_counts.is_empty();
+        let is_mirrored =
+            |origin: &Origin| origin.region != local_region && !row.past_partition_counts.is_empty();
         let mirrored_origins: Vec<Origin> = origins.iter().copied().filter(is_mirrored).collect();
-        let merged_origins = if merge.unread_bounds.order == DeliveryOrder::ByKey { origins } else { mirrored_origins.as_slice() };
-        merge.lane_merge.update_lanes(row.id, merged_origins, row.settings.partitions, &row.past_partition_counts);
+        let merged_origins = if merge.unread_bounds.order == DeliveryOrder::ByKey {
+            origins
+        } else {
+            mirrored_origins.as_slice()
+        };
+        merge.lane_merge.update_lanes(
+            row.id,
+            merged_origins,
+            row.settings.partitions,
+            &row.past_partition_counts,
+        );
         for origin in mirrored_origins {
             if self.is_deleted || !gateway.reads().has_live_origin(Lane { origin, ..Lane::default() }) {
                 merge.unread_bounds.mirrors.remove(&origin);
                 continue;
             }
             let shared_ends = gateway.reads().origin_ends().get(row.id, origin);
-            merge.unread_bounds.mirrors.insert(origin, MirrorEnds { ends: shared_ends.latest(), shared_ends });
+            merge
+                .unread_bounds
+                .mirrors
+                .insert(origin, MirrorEnds { ends: shared_ends.latest(), shared_ends });
         }
         self.retry_held_back();
     }
@@ -127,7 +140,10 @@ impl Subscription {
     /// Whether a lane's next batch is known, and waits for another lane.
     pub(super) fn must_wait(&self, lane: Lane) -> bool {
         self.merge.as_ref().is_some_and(|merge| {
-            merge.lane_merge.must_wait(lane, merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls))
+            merge.lane_merge.must_wait(
+                lane,
+                merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
+            )
         })
     }
 
@@ -135,7 +151,10 @@ impl Subscription {
     pub(super) fn merge_read_limit(&self, lane: Lane, limit: usize) -> usize {
         let Some(merge) = &self.merge else { return limit };
         let lanes = &merge.lane_merge;
-        match lanes.barrier(lane, merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls)) {
+        match lanes.barrier(
+            lane,
+            merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
+        ) {
             Some(_) => limit.min((FAMILY_READ_BYTES / lanes.family_size(lane)).max(MIN_READ_BYTES)),
             None => limit,
         }
@@ -170,7 +189,9 @@ impl Subscription {
     /// Removes from a fresh read the batches that must wait for other lanes. Returns `false` if the lane's source was
     /// lost and the read must be discarded.
     pub(super) async fn hold_back(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end: Offset) -> bool {
-        let Some(partitions) = self.merge.as_ref().map(|merge| merge.lane_merge.partition_count()) else { return true };
+        let Some(partitions) = self.merge.as_ref().map(|merge| merge.lane_merge.partition_count()) else {
+            return true;
+        };
         // Check for new partitions and appends after the read, so that everything stored before its batches is
         // covered.
         let row = self.gateway.readable_stream(self.stream, self.is_deleted);
@@ -227,10 +248,13 @@ impl Subscription {
     /// merge.
     async fn look_up_horizon(&mut self, lane: Lane) {
         let Some(merge) = &mut self.merge else { return };
-        let last_partition_lane = Lane { partition: Partition(merge.lane_merge.partition_count().saturating_sub(1)), ..lane };
-        let is_outdated =
-            |at: &Instant| !merge.lane_merge.has_horizon(lane.origin) && at.elapsed() >= HORIZON_LOOKUP_INTERVAL;
-        if !merge.lane_merge.is_added_partition(last_partition_lane) || !merge.horizon_checked_at.get(&lane.origin).is_none_or(is_outdated)
+        let last_partition_lane =
+            Lane { partition: Partition(merge.lane_merge.partition_count().saturating_sub(1)), ..lane };
+        let is_outdated = |at: &Instant| {
+            !merge.lane_merge.has_horizon(lane.origin) && at.elapsed() >= HORIZON_LOOKUP_INTERVAL
+        };
+        if !merge.lane_merge.is_added_partition(last_partition_lane)
+            || !merge.horizon_checked_at.get(&lane.origin).is_none_or(is_outdated)
         {
             return;
         }

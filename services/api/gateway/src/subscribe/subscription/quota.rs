@@ -38,7 +38,8 @@ impl Subscription {
         let quotas = self.caller_quotas();
         let budget =
             quotas.reader_budgets().map_or(&self.gateway.budgets().delivery, |budgets| &budgets.delivery);
-        let quota_bytes = quotas.limit(LimitKind::Egress).map_or(u64::MAX, |limit| limit / READ_QUOTA_DIVISOR);
+        let quota_bytes =
+            quotas.limit(LimitKind::Egress).map_or(u64::MAX, |limit| limit / READ_QUOTA_DIVISOR);
         let max_bytes = self.credit_bytes.max(0).unsigned_abs().min(budget.capacity()).min(quota_bytes);
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         (budget.clone(), self.gateway.config().subscriber_buffer_bytes.min(max_bytes).max(1))

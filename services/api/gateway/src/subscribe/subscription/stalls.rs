@@ -20,7 +20,8 @@ impl Subscription {
             // Ignore recent transactions, which may still complete through a relay. Use `abs_diff`, because the
             // origin's clock may be ahead.
             let age_ms = gateway.clock().now().0.abs_diff(hlc.time().0);
-            let is_unreachable = overview_state.stalls.lock().is_unreachable(lane.origin.region, overview_state.now());
+            let is_unreachable =
+                overview_state.stalls.lock().is_unreachable(lane.origin.region, overview_state.now());
             is_unreachable
                 && u128::from(age_ms) >= STALL_THRESHOLD.as_millis()
                 && *offset >= gateway.reads().skipped_before(*lane)

@@ -124,8 +124,9 @@ impl SessionState {
     /// Returns how many more events the session may lease. Expired leases are kept while there is capacity, because the
     /// backend accepts a late acknowledgement until the event is redelivered.
     pub fn lease_capacity(&mut self, requested_leases: usize, now: Instant) -> usize {
-        let fits =
-            |state: &mut Self| state.leases.len() + requested_leases <= MAX_LEASES && state.reserve(requested_leases);
+        let fits = |state: &mut Self| {
+            state.leases.len() + requested_leases <= MAX_LEASES && state.reserve(requested_leases)
+        };
         if !fits(self) {
             self.leases.retain(|_, lease| now < lease.expires_at);
         }
@@ -156,15 +157,19 @@ impl SessionState {
     ) -> Result<ResolvedAcks, ResponseError> {
         let (mut resolved, mut previous_offset) = (ResolvedAcks::default(), -1);
         for batch in batches {
-            let is_ascending = previous_offset < batch.first_offset && batch.first_offset <= batch.last_offset;
+            let is_ascending =
+                previous_offset < batch.first_offset && batch.first_offset <= batch.last_offset;
             let ack_types =
                 batch.ack_types().filter(|_| is_ascending).ok_or(ResponseError::InvalidRequest)?;
             previous_offset = batch.last_offset;
             let offsets_per_type = if ack_types.len() == 1 { batch.offset_count() } else { 1 };
             let mut unmatched_count = offsets_per_type
                 * ack_types.iter().filter(|ack_type| **ack_type != AckType::Gap).count() as u64;
-            for (position, lease) in self.leases.range((partition, batch.first_offset)..=(partition, batch.last_offset)) {
-                let ack_type = ack_types[(position.1.abs_diff(batch.first_offset) / offsets_per_type) as usize];
+            for (position, lease) in
+                self.leases.range((partition, batch.first_offset)..=(partition, batch.last_offset))
+            {
+                let ack_type =
+                    ack_types[(position.1.abs_diff(batch.first_offset) / offsets_per_type) as usize];
                 unmatched_count -= u64::from(ack_type != AckType::Gap);
                 resolved.leases.push((*position, lease.clone(), ack_type));
             }
@@ -183,7 +188,9 @@ impl SessionState {
 
     /// Extends a lease that the backend has renewed.
     pub fn on_renewed(&mut self, position: &RecordPosition, lease: &Lease, now: Instant) {
-        if let Some(stored_lease) = self.leases.get_mut(position).filter(|stored_lease| stored_lease.token == lease.token) {
+        if let Some(stored_lease) =
+            self.leases.get_mut(position).filter(|stored_lease| stored_lease.token == lease.token)
+        {
             stored_lease.expires_at = now + stored_lease.duration;
         }
     }

@@ -43,8 +43,8 @@ macro_rules! collect_acks {
         for topic in $topics {
             for one in topic.partitions {
                 let acks = one.acknowledgement_batches.into_iter().map(|batch| AckBatch {
-                    first: batch.first_offset,
-                    last: batch.last_offset,
+                    first_offset: batch.first_offset,
+                    last_offset: batch.last_offset,
                     ack_types: batch.acknowledge_types,
                 });
                 let partition = TopicPartition { topic: topic.topic_id, partition: one.partition_index };
@@ -78,7 +78,8 @@ pub(super) fn resume_session<C: Caller>(
     member_id: &ShareMemberId,
     epoch: i32,
 ) -> Result<Arc<ShareSession<C>>, ShareError> {
-    let share_session = session.groups().share_groups.find(member_id).ok_or(ResponseError::ShareSessionNotFound)?;
+    let share_session =
+        session.groups().share_groups.find(member_id).ok_or(ResponseError::ShareSessionNotFound)?;
     if epoch != FINAL_EPOCH && !share_session.state.lock().advance_epoch(epoch) {
         return Err(ResponseError::InvalidShareSessionEpoch.into());
     }
@@ -105,7 +106,8 @@ pub(super) async fn acknowledge<C: Caller>(
     };
     let (mut results, mut positions, mut outcomes) = (BTreeMap::new(), Vec::new(), Vec::new());
     for (partition, batches) in acks {
-        let resolved_acks = share_session.state.lock().resolve_acks(*partition, batches).map_err(ShareError::from);
+        let resolved_acks =
+            share_session.state.lock().resolve_acks(*partition, batches).map_err(ShareError::from);
         let result = resolved_acks.and_then(|resolved_acks| {
             for (position, lease, ack_type) in resolved_acks.leases {
                 positions.push(position);

@@ -85,7 +85,8 @@ async fn handle_fetch<C: Caller>(
     let forgotten_partitions = request.forgotten_topics_data.iter().flat_map(|topic| {
         topic.partitions.iter().map(|&partition| TopicPartition { topic: topic.topic_id, partition })
     });
-    let session_partitions = share_session.state.lock().update_partitions(acks.keys().copied(), forgotten_partitions);
+    let session_partitions =
+        share_session.state.lock().update_partitions(acks.keys().copied(), forgotten_partitions);
     let session_partitions =
         session_partitions.inspect_err(|_| session.groups().share_groups.close(&share_session))?;
     acks.retain(|_, ack_batches| !ack_batches.is_empty());
@@ -295,7 +296,13 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             leases_to_release.extend(leases.into_iter().map(|(_, lease)| lease));
         }
         let untried_release = v1::GiveBack { delay_ms: Some(0), reason: String::new(), untried: true };
-        release_leases(self.session.caller(), &self.share_session.member.group, leases_to_release, untried_release).await;
+        release_leases(
+            self.session.caller(),
+            &self.share_session.member.group,
+            leases_to_release,
+            untried_release,
+        )
+        .await;
         is_added
     }
 }

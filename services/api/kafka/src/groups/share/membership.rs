@@ -53,8 +53,9 @@ pub(crate) async fn share_group_heartbeat<C: Caller>(
     let response = ShareGroupHeartbeatResponse::default().with_error_code(error).with_error_message(message);
     let Ok((epoch, assigned_topics)) = result else { return response.with_assignment(None) };
     let assignment = assigned_topics.map(|assigned_topics| {
-        let all_partitions =
-            |(id, partition_count)| TopicPartitions::default().with_topic_id(id).with_partitions((0..partition_count).collect());
+        let all_partitions = |(id, partition_count)| {
+            TopicPartitions::default().with_topic_id(id).with_partitions((0..partition_count).collect())
+        };
         Assignment::default().with_topic_partitions(assigned_topics.into_iter().map(all_partitions).collect())
     });
     response
@@ -93,8 +94,9 @@ async fn handle_heartbeat<C: Caller>(
         .or_else(|| (known_epoch == 0).then(MemberProfile::default))
         .ok_or(ResponseError::UnknownMemberId)?;
     let requested_topics = request.subscribed_topic_names.as_ref();
-    let subscription = requested_topics
-        .map_or(previous_profile.topic_names, |requested_topics| requested_topics.iter().map(|name| owned_str(name)).collect());
+    let subscription = requested_topics.map_or(previous_profile.topic_names, |requested_topics| {
+        requested_topics.iter().map(|name| owned_str(name)).collect()
+    });
     let topic_names: Vec<&str> = subscription.iter().map(|name| &**name).collect();
     let context = permissions::authorize_member(session, &name, id, &topic_names).await?;
     let mut assigned_topics = BTreeMap::new();

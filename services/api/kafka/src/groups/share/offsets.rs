@@ -92,8 +92,11 @@ async fn describe_offsets<C: Caller>(
             let queues = list_queues(caller, name.name.as_str()).await?;
             let streams: Vec<_> =
                 queues.iter().filter_map(|queue| caller.cached_stream(stream_name(queue))).collect();
-            let visible_topics = names::topics_by_name(&streams).into_iter().filter(|(_, topic)| !topic.is_hidden());
-            visible_topics.map(|(name, topic)| (TopicName(str_bytes(name)), partitions_of(&topic).collect())).collect()
+            let visible_topics =
+                names::topics_by_name(&streams).into_iter().filter(|(_, topic)| !topic.is_hidden());
+            visible_topics
+                .map(|(name, topic)| (TopicName(str_bytes(name)), partitions_of(&topic).collect()))
+                .collect()
         }
     };
     let mut topics = Vec::with_capacity(requested_topics.len());
@@ -109,7 +112,9 @@ async fn describe_offsets<C: Caller>(
                 cursor.as_ref().zip(lane).map(|(cursor, lane)| cursor.next(lane.origin, lane.partition));
             DescribeShareGroupOffsetsResponsePartition::default()
                 .with_partition_index(partition)
-                .with_start_offset(start_offset.map_or(NO_OFFSET, |start_offset| start_offset.0.cast_signed()))
+                .with_start_offset(
+                    start_offset.map_or(NO_OFFSET, |start_offset| start_offset.0.cast_signed()),
+                )
                 .with_leader_epoch(topic.as_ref().map_or(-1, Topic::leader_epoch))
         });
         let id = topic.as_ref().map_or(Uuid::nil(), Topic::id);
@@ -196,7 +201,8 @@ async fn alter_offsets<C: Caller>(
         if let Some(topic) = topic.as_ref().ok().filter(|_| !lanes.is_empty()) {
             set_start_offsets(caller, &name, topic.stream(), lanes.into_iter()).await?;
         }
-        let response = AlterShareGroupOffsetsResponseTopic::default().with_topic_name(requested_topic.topic_name);
+        let response =
+            AlterShareGroupOffsetsResponseTopic::default().with_topic_name(requested_topic.topic_name);
         topics.push(response.with_topic_id(topic_id(&topic)).with_partitions(partitions));
     }
     Ok(topics)
@@ -236,7 +242,8 @@ async fn delete_offsets<C: Caller>(
             .await
             .and_then(|topic| Some(topic).filter(is_consumed).ok_or_else(not_consumed));
         let (error, message) = error_fields(&topic);
-        let response = DeleteShareGroupOffsetsResponseTopic::default().with_topic_name(requested_topic.topic_name);
+        let response =
+            DeleteShareGroupOffsetsResponseTopic::default().with_topic_name(requested_topic.topic_name);
         topics.push(
             response.with_topic_id(topic_id(&topic)).with_error_code(error).with_error_message(message),
         );

@@ -57,10 +57,13 @@ pub(super) fn encode_batches(
     }) {
         let mut batch = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
         consecutive_records.iter().try_for_each(|record| batch.push(&record.event))?;
-        let (first_record, last_record) = (&consecutive_records[0], &consecutive_records[consecutive_records.len() - 1]);
+        let (first_record, last_record) =
+            (&consecutive_records[0], &consecutive_records[consecutive_records.len() - 1]);
         let (offset, epoch) = (Offset(first_record.offset.cast_unsigned()), LogEpoch(epoch.cast_unsigned()));
         bytes.extend_from_slice(&stamped(batch.build()?, offset, epoch));
-        let range = AcquiredRecords::default().with_first_offset(first_record.offset).with_last_offset(last_record.offset);
+        let range = AcquiredRecords::default()
+            .with_first_offset(first_record.offset)
+            .with_last_offset(last_record.offset);
         acquired_ranges.push(range.with_delivery_count(first_record.delivery_count));
     }
     Ok((bytes.freeze(), acquired_ranges))
@@ -76,7 +79,8 @@ mod tests {
     fn encodes_large_event() {
         let event = Event { value: Some(vec![7; 5 << 20].into()), ..Event::default() };
         let (batch, _) =
-            encode_batches(vec![LeasedRecord { offset: 3, delivery_count: 1, event: event.clone() }], 0).unwrap();
+            encode_batches(vec![LeasedRecord { offset: 3, delivery_count: 1, event: event.clone() }], 0)
+                .unwrap();
         let decoded = decode(batch, &Limits::STORED).unwrap().next().unwrap();
         assert!(decoded.offset == Offset(3) && decoded.event == event);
     }

@@ -26,7 +26,8 @@ pub(crate) async fn list_queue_settings<C: Caller>(
         StreamName::new(name).map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
     let mut entries = Vec::new();
     for queue_summary in list_queues(caller, name.as_str()).await? {
-        let settings = get_queue(caller, stream_name(&queue_summary), &name).await?.and_then(|queue| queue.queue);
+        let settings =
+            get_queue(caller, stream_name(&queue_summary), &name).await?.and_then(|queue| queue.queue);
         entries.extend(settings.map(|settings| (stream_name(&queue_summary).to_owned(), settings)));
     }
     Ok(entries)
@@ -85,7 +86,9 @@ pub(crate) async fn store_preset<C: Caller>(
 ///
 /// # Errors
 /// `CreateStream` fails.
-pub(crate) async fn prepare_preset_queue<C: Caller>(caller: &C) -> Result<(String, v1::QueueSettings), ApiError> {
+pub(crate) async fn prepare_preset_queue<C: Caller>(
+    caller: &C,
+) -> Result<(String, v1::QueueSettings), ApiError> {
     if caller.cached_stream(SHARE_STATE_STREAM).is_none() {
         let settings = Some(v1::StreamSettings { partitions: 1, ..Default::default() });
         let request = v1::CreateStreamRequest {
@@ -111,10 +114,15 @@ pub(super) async fn preset_settings<C: Caller>(
         return Ok(catalog_preset);
     }
     let placeholder_settings = match get_queue(caller, SHARE_STATE_STREAM, name).await {
-        Ok(placeholder_settings) => placeholder_settings.and_then(|placeholder_settings| placeholder_settings.queue),
+        Ok(placeholder_settings) => {
+            placeholder_settings.and_then(|placeholder_settings| placeholder_settings.queue)
+        }
         Err(error) if error.reason.is_passing() => return Err(error),
         Err(_) => None,
     };
     // Do not inherit the dead-letter stream, because each queue has its own.
-    Ok(placeholder_settings.map(|placeholder_settings| v1::QueueSettings { dead_letters: String::new(), ..placeholder_settings }))
+    Ok(placeholder_settings.map(|placeholder_settings| v1::QueueSettings {
+        dead_letters: String::new(),
+        ..placeholder_settings
+    }))
 }

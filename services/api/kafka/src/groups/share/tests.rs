@@ -67,8 +67,9 @@ impl Fixture {
         let queue = shared_queue.clone();
         backend.on(move |request: v1::ReceiveRequest| {
             let mut queue = queue.lock();
-            let matching =
-                queue.ready_events.extract_if(.., |event| request.lanes.contains(event.lane.as_ref().unwrap()));
+            let matching = queue
+                .ready_events
+                .extract_if(.., |event| request.lanes.contains(event.lane.as_ref().unwrap()));
             let events = matching.take(request.max_events as usize).collect();
             Ok(v1::ReceiveResponse { events, ..Default::default() })
         });
@@ -196,12 +197,16 @@ async fn session_fetches_own_partitions_and_settles_each_event() {
     let response = fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     assert_eq!(delivered_events(&response), ["a 2/3", "b 6/2", "c 7/1", "d 8/1"]);
     assert_eq!(response.acquisition_lock_timeout_ms, 9_000);
-    let response = fetch(&session, fixture.fetch_request(1, &["orders"], &[(2, 1), (6, 2), (7, 3), (8, 0)])).await;
+    let response =
+        fetch(&session, fixture.fetch_request(1, &["orders"], &[(2, 1), (6, 2), (7, 3), (8, 0)])).await;
     assert_eq!((ack_error_code(&response), delivered_events(&response)), (0, vec![]));
     assert_eq!(fixture.take_settled(), ["a done", "b again", "c dead", "d again"]);
     let response = fetch(&session, fixture.fetch_request(2, &["orders"], &[(2, 1)])).await;
     assert_eq!(ack_error_code(&response), ResponseError::InvalidRecordState.code());
-    assert_eq!(delivered_events(&fetch(&session, fixture.fetch_request(3, &["eu.orders"], &[])).await), ["far 0/1"]);
+    assert_eq!(
+        delivered_events(&fetch(&session, fixture.fetch_request(3, &["eu.orders"], &[])).await),
+        ["far 0/1"]
+    );
 }
 
 #[tokio::test]
@@ -238,7 +243,8 @@ async fn renewed_lease_stays_with_member() {
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     let mut codes = Vec::new();
     for (epoch, acks) in (1..).zip([(0, 4), (0, 4), (0, 1), (1, 4), (1, 1)]) {
-        codes.push(ack_error_code(&fetch(&session, fixture.fetch_request(epoch, &["orders"], &[acks])).await));
+        codes
+            .push(ack_error_code(&fetch(&session, fixture.fetch_request(epoch, &["orders"], &[acks])).await));
     }
     let lease_lost_code = ResponseError::InvalidRecordState.code();
     assert_eq!(codes, [0, 0, 0, lease_lost_code, lease_lost_code]);
@@ -293,7 +299,8 @@ async fn releases_events_that_do_not_fit_without_counting_attempt() {
     let session = fixture.connect();
     fixture.enqueue("orders", &[(0, 1, "large"), (1, 1, "b"), (2, 1, "c")]);
     let response =
-        fetch(&session, fixture.fetch_request(0, &["orders"], &[]).with_max_records(2).with_max_bytes(1)).await;
+        fetch(&session, fixture.fetch_request(0, &["orders"], &[]).with_max_records(2).with_max_bytes(1))
+            .await;
     assert_eq!(
         (delivered_events(&response), fixture.take_settled()),
         (vec!["large 0/1".to_owned()], vec!["b untried".to_owned()])
@@ -461,7 +468,8 @@ async fn altering_one_partition_leaves_others_unchanged() {
         alter_response.responses[0].partitions.iter().map(|entry| entry.error_code).collect::<Vec<_>>(),
         [0, 3]
     );
-    let all_topics_request = DescribeShareGroupOffsetsRequestGroup::default().with_group_id(group_id()).with_topics(None);
+    let all_topics_request =
+        DescribeShareGroupOffsetsRequestGroup::default().with_group_id(group_id()).with_topics(None);
     let describe_request = DescribeShareGroupOffsetsRequest::default().with_groups(vec![all_topics_request]);
     let topics = describe_share_group_offsets(&session, 0, describe_request).await.groups.remove(0).topics;
     let summaries = topics.iter().map(|topic| {

@@ -25,7 +25,8 @@ fn header() -> impl Strategy<Value = Header> {
 
 fn timestamp() -> impl Strategy<Value = Timestamp> {
     let max_timestamp = MAX_TIMESTAMP as u64;
-    prop_oneof![Just(0), Just(max_timestamp), 0..=max_timestamp, 1_700_000_000_000..1_700_000_100_000u64].prop_map(Timestamp)
+    prop_oneof![Just(0), Just(max_timestamp), 0..=max_timestamp, 1_700_000_000_000..1_700_000_100_000u64]
+        .prop_map(Timestamp)
 }
 
 pub fn events() -> impl Strategy<Value = Vec<Event>> {

@@ -79,7 +79,8 @@ impl SimNode {
     pub fn start(&mut self) -> Option<NodeProcess> {
         self.boot_count += 1;
         let index = Arc::new(Index::open(self.kv.clone()).expect("an index"));
-        let applied_seq = |shard| index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        let applied_seq =
+            |shard| index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let config = VolumeConfig { reserve_bytes: self.reserve_bytes, ..VOLUME_CONFIG };
         let (volume, recovery) = match Volume::open(Arc::new(self.disk.clone()), config, &applied_seq) {
             Ok(open_result) => open_result,
@@ -123,7 +124,15 @@ impl SimNode {
             writer_thread.join().expect("the writer");
             return None;
         };
-        Some(NodeProcess { host: Arc::new(host), index, recovery, writer, writer_thread, disk_failed, fatal_errors })
+        Some(NodeProcess {
+            host: Arc::new(host),
+            index,
+            recovery,
+            writer,
+            writer_thread,
+            disk_failed,
+            fatal_errors,
+        })
     }
 
     /// Shuts a process down cleanly, so that the volume records that its last write was synced. The index reverts to

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_storage::{
-    ChainHash, Disk as _, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Promise, Recovered,
-    SimDisk, VolumeReader,
+    ChainHash, Disk as _, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Promise,
+    Recovered, SimDisk, VolumeReader,
 };
 use meridian_types::{
     ClusterUuid, DiskUuid, Hlc, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, Seq, ShardId, ShardNo,
@@ -122,8 +122,8 @@ impl VolumeModel {
     /// Builds the shard's next frame.
     pub fn next_frame(&self, shard: ShardId, epoch: LogEpoch, payload: Vec<u8>) -> Frame {
         let last_frame = self.shards.get(&shard).and_then(|log| log.last());
-        let (seq, chain_hash) =
-            last_frame.map_or((Seq(1), ChainHash::GENESIS), |(f, _)| (f.header.seq.next(), f.header.chain_hash));
+        let (seq, chain_hash) = last_frame
+            .map_or((Seq(1), ChainHash::GENESIS), |(f, _)| (f.header.seq.next(), f.header.chain_hash));
         frame(shard, seq, epoch, chain_hash, payload)
     }
 
@@ -146,14 +146,25 @@ impl VolumeModel {
         for (id, log) in &self.shards {
             let recovered_shard = recovered.shards.get(id).cloned().unwrap_or_default();
             if !recovered_shard.missing_seqs.is_empty() || recovered_shard.unsure_from.is_some() {
-                return Some(format!("{id}: missing {:?}, unsure {:?}", recovered_shard.missing_seqs, recovered_shard.unsure_from));
+                return Some(format!(
+                    "{id}: missing {:?}, unsure {:?}",
+                    recovered_shard.missing_seqs, recovered_shard.unsure_from
+                ));
             }
             if recovered_shard.last_header != log.last().map(|(frame, _)| frame.header) {
-                return Some(format!("{id}: last {:?}, expected {} frames", recovered_shard.last_header, log.len()));
+                return Some(format!(
+                    "{id}: last {:?}, expected {} frames",
+                    recovered_shard.last_header,
+                    log.len()
+                ));
             }
             let expected = &log[log.len().min(applied_seq_of(*id).0 as usize)..];
             if recovered_shard.frames.len() != expected.len() {
-                return Some(format!("{id}: {} frames, expected {}", recovered_shard.frames.len(), expected.len()));
+                return Some(format!(
+                    "{id}: {} frames, expected {}",
+                    recovered_shard.frames.len(),
+                    expected.len()
+                ));
             }
             for ((seq, location), (frame, acked_location)) in recovered_shard.frames.iter().zip(expected) {
                 let read_result = reader.read_expecting(*location, *id, *seq);

@@ -34,7 +34,9 @@ pub fn shards() -> Vec<ShardId> {
 /// Returns all lanes of a shard.
 pub fn lanes_in(shard: ShardId) -> Vec<Lane> {
     (1..=STREAM_COUNT)
-        .flat_map(|stream| (0..PARTITIONS_PER_STREAM).map(move |partition| (StreamId(stream), Partition(partition))))
+        .flat_map(|stream| {
+            (0..PARTITIONS_PER_STREAM).map(move |partition| (StreamId(stream), Partition(partition)))
+        })
         .filter(|&(stream, partition)| shard_of(stream, partition, SHARDS_PER_ORIGIN) == shard.no)
         .map(|(stream, partition)| Lane { stream, partition, origin: shard.origin })
         .collect()
@@ -112,7 +114,11 @@ impl LogGenerator {
         self.location.byte_offset += u64::from(self.location.len) + 4096 * self.rng.random_range(0..2);
         self.location.len = u32::try_from(frame.encoded_len()).expect("a small frame");
         if self.location.byte_offset > 1 << 20 {
-            self.location = FrameLocation { file_number: self.location.file_number + 1, byte_offset: 4096, ..self.location };
+            self.location = FrameLocation {
+                file_number: self.location.file_number + 1,
+                byte_offset: 4096,
+                ..self.location
+            };
         }
         // Client timestamps arrive out of order.
         let max_timestamp = Timestamp(hlc.time().0.saturating_sub(self.rng.random_range(0..2_000)));
@@ -165,7 +171,8 @@ impl Workload {
     /// Asserts that the index matches the model for the frames up to its marks.
     pub fn check_index(&mut self, index: &Index) {
         let seed = self.seed;
-        let marks: BTreeMap<ShardId, AppliedMark> = index.applied_marks().expect("marks").into_iter().collect();
+        let marks: BTreeMap<ShardId, AppliedMark> =
+            index.applied_marks().expect("marks").into_iter().collect();
         let mut lanes = Vec::new();
         let mut usage: BTreeMap<StreamId, Usage> = BTreeMap::new();
         for shard in shards() {
@@ -240,8 +247,12 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
             |candidate: &&IndexedFrame| candidate.base_offset <= offset && offset < candidate.next_offset();
         let expected = indexed_frames.iter().find(contains_offset).copied();
         assert_eq!(index.locate(lane, offset).expect("a frame"), expected, "{context}, offset {offset}");
-        let following_frames: Vec<IndexedFrame> =
-            indexed_frames.iter().filter(|candidate| candidate.next_offset() > offset).take(3).copied().collect();
+        let following_frames: Vec<IndexedFrame> = indexed_frames
+            .iter()
+            .filter(|candidate| candidate.next_offset() > offset)
+            .take(3)
+            .copied()
+            .collect();
         assert_eq!(
             index.read_lane(lane, offset, 3).expect("frames"),
             following_frames,

@@ -131,8 +131,8 @@ fn first_past_shard_election_waits_for_live_replicas() {
 #[test]
 fn draining_node_leads_past_shard_until_others_catch_up() {
     let mut harness = started_mirror_election();
-    harness.apply(ChangeReplicaSet::JoinNode(join_request(4)));
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(3) });
+    harness.apply(PlacementChange::JoinNode(join_request(4)));
+    harness.apply(PlacementChange::Drain { node: NodeId(3) });
     for epoch in 1..=2 {
         harness.promise_intact(1, log_end(0, 0));
         harness.promise_intact(2, log_end(0, 0));
@@ -229,7 +229,7 @@ fn ignores_response_for_older_epoch() {
     let mut harness = started_election();
     let promised = FenceOutcome::Promised { end: log_end(0, 0), unsure_from: None };
     let responses = vec![FenceResponse { shard: shard(0), epoch: LeaderEpoch(1), outcome: promised }];
-    harness.apply(ChangeReplicaSet::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(2) });
+    harness.apply(PlacementChange::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(2) });
     harness.step(Input::StateChanged);
     for node in [1, 2, 3] {
         harness.step(Input::Fenced { node: NodeId(node), boot: Boot(1), responses: responses.clone() });
@@ -269,13 +269,17 @@ fn retries_proposal_only_after_timeout() {
 #[test]
 fn election_during_set_change_needs_old_and_new_sets() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeReplicaSet::SetLearner {
+    harness.apply(PlacementChange::SetLearner {
         shard: shard(0),
         version: harness.row().version,
         node: Some(NodeId(4)),
     });
     let version = harness.row().version;
-    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[1, 2, 3, 4]) });
+    harness.apply(PlacementChange::ChangeReplicaSet {
+        shard: shard(0),
+        version,
+        members: node_ids(&[1, 2, 3, 4]),
+    });
     harness.step(Input::StateChanged);
     assert_eq!((1..=4).map(|node| harness.fence_count(node)).collect::<Vec<_>>(), [1, 1, 1, 1]);
     harness.promise_intact(4, log_end(1, 9));
@@ -291,7 +295,7 @@ fn election_during_set_change_needs_old_and_new_sets() {
 fn removed_member_is_fenced_and_cannot_win() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     let version = harness.row().version;
-    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[2, 3]) });
+    harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[2, 3]) });
     harness.step(Input::StateChanged);
     assert_eq!(harness.fence_count(1), 1);
     harness.promise_intact(1, log_end(1, 20));
@@ -309,7 +313,7 @@ fn removed_member_is_fenced_and_cannot_win() {
 fn reverts_change_if_only_removed_member_can_lead() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     let version = harness.row().version;
-    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[2, 3]) });
+    harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[2, 3]) });
     harness.step(Input::StateChanged);
     harness.promise_intact(1, log_end(1, 20));
     harness.promise_intact(2, log_end(1, 9));
@@ -328,13 +332,13 @@ fn reverts_change_if_only_removed_member_can_lead() {
 #[test]
 fn quorum_of_new_replica_set_alone_elects_no_leader() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeReplicaSet::SetLearner {
+    harness.apply(PlacementChange::SetLearner {
         shard: shard(0),
         version: harness.row().version,
         node: Some(NodeId(4)),
     });
     let (version, members) = (harness.row().version, node_ids(&[1, 2, 3, 4]));
-    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members });
+    harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members });
     harness.step(Input::StateChanged);
     harness.promise_intact(3, log_end(1, 9));
     harness.promise_intact(4, log_end(1, 9));
@@ -353,7 +357,7 @@ fn quorum_of_new_replica_set_alone_elects_no_leader() {
 fn half_of_even_replica_set_can_elect_leader() {
     let mut harness = Harness::with_leader(2, &[1, 2], 1);
     let (version, members) = (harness.row().version, node_ids(&[2]));
-    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members });
+    harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members });
     harness.step(Input::StateChanged);
     harness.promise_intact(1, log_end(1, 20));
     harness.promise_intact(2, log_end(1, 9));

@@ -162,7 +162,7 @@ fn never_replaces_leader_that_is_the_only_replica() {
 #[test]
 fn draining_leader_steps_down() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.step(Input::StateChanged);
     assert_eq!(harness.epochs_begun(), 1);
     harness.promise_intact(1, log_end(1, 12));
@@ -175,7 +175,7 @@ fn draining_leader_steps_down() {
 fn draining_leader_stays_without_live_successor() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.run(2_000, &[1, 4]);
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.run(2_000, &[1, 4]);
     assert_eq!(harness.epochs_begun(), 0);
 }
@@ -215,13 +215,17 @@ fn leader_with_full_disk_stays_unless_majority_has_space() {
 #[test]
 fn set_change_settles_after_leader_commits() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeReplicaSet::SetLearner {
+    harness.apply(PlacementChange::SetLearner {
         shard: shard(0),
         version: harness.row().version,
         node: Some(NodeId(4)),
     });
     let version = harness.row().version;
-    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[1, 2, 3, 4]) });
+    harness.apply(PlacementChange::ChangeReplicaSet {
+        shard: shard(0),
+        version,
+        members: node_ids(&[1, 2, 3, 4]),
+    });
     harness.reports_committed = false;
     harness.step(Input::StateChanged);
     for node in 1..=4 {
@@ -236,13 +240,13 @@ fn set_change_settles_after_leader_commits() {
     assert_eq!(
         harness.proposed_changes,
         [
-            ChangeReplicaSet::Elect {
+            PlacementChange::Elect {
                 shard: shard(0),
                 epoch: LeaderEpoch(2),
                 node: harness.leader().unwrap().node,
                 boot: Boot(1)
             },
-            ChangeReplicaSet::FinishSetChange { shard: shard(0), epoch: LeaderEpoch(2) }
+            PlacementChange::FinishSetChange { shard: shard(0), epoch: LeaderEpoch(2) }
         ]
     );
 }

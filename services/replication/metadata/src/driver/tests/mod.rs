@@ -14,7 +14,7 @@ use meridian_types::{
 };
 
 use super::*;
-use crate::placement::{Bootstrap, ChangeReplicaSet, ElectedLeader, JoinRequest, Placement, ShardRow};
+use crate::placement::{Bootstrap, ElectedLeader, JoinRequest, Placement, PlacementChange, ShardRow};
 use crate::testing::{CLUSTER, disk_uuid};
 
 pub(super) fn shard(no: u16) -> ShardId {
@@ -27,7 +27,12 @@ pub(super) fn node_ids(nodes: &[u32]) -> Vec<NodeId> {
 
 pub(super) fn join_request(node: u32) -> JoinRequest {
     let address = format!("127.0.0.1:{node}");
-    JoinRequest { node: NodeId(node), disk: disk_uuid(node), peer_address: address.clone(), client_address: address }
+    JoinRequest {
+        node: NodeId(node),
+        disk: disk_uuid(node),
+        peer_address: address.clone(),
+        client_address: address,
+    }
 }
 
 /// Returns a bootstrapped region with `nodes` nodes and replication factor 3.
@@ -35,7 +40,7 @@ pub(super) fn bootstrapped_region(nodes: u32) -> Placement {
     let mut state = Placement::default();
     let nodes = (1..=nodes).map(join_request).collect();
     state
-        .apply_change(ChangeReplicaSet::Bootstrap(Bootstrap {
+        .apply_change(PlacementChange::Bootstrap(Bootstrap {
             cluster: CLUSTER,
             region: RegionId(1),
             replication_factor: 3,
@@ -56,7 +61,7 @@ pub(super) struct Harness {
     pub now_ms: u64,
     pub hold_proposals: bool,
     /// All changes proposed so far.
-    pub proposed_changes: Vec<ChangeReplicaSet>,
+    pub proposed_changes: Vec<PlacementChange>,
     pub fence_requests: Vec<(NodeId, ShardId, LeaderEpoch)>,
     pub announcements: Vec<(NodeId, ElectionResult)>,
     pub disk_full_nodes: Vec<u32>,
@@ -91,21 +96,21 @@ impl Harness {
     /// Creates a harness in which shard 0 exists but has no leader.
     pub fn with_shard(nodes: u32, members: &[u32]) -> Self {
         let mut harness = Self::new(nodes);
-        harness.apply(ChangeReplicaSet::CreateShard { shard: shard(0), members: node_ids(members) });
+        harness.apply(PlacementChange::CreateShard { shard: shard(0), members: node_ids(members) });
         harness
     }
 
     /// Creates a harness in which `leader` leads shard 0 in epoch 1.
     pub fn with_leader(nodes: u32, members: &[u32], leader: u32) -> Self {
         let mut harness = Self::with_shard(nodes, members);
-        harness.apply(ChangeReplicaSet::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(1) });
+        harness.apply(PlacementChange::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(1) });
         let node = NodeId(leader);
-        harness.apply(ChangeReplicaSet::Elect { shard: shard(0), epoch: LeaderEpoch(1), node, boot: Boot(1) });
+        harness.apply(PlacementChange::Elect { shard: shard(0), epoch: LeaderEpoch(1), node, boot: Boot(1) });
         harness.heartbeat_all();
         harness
     }
 
-    pub fn apply(&mut self, change: ChangeReplicaSet) {
+    pub fn apply(&mut self, change: PlacementChange) {
         self.state.apply_change(change).unwrap();
     }
 
@@ -200,7 +205,10 @@ impl Harness {
     }
 
     pub fn epochs_begun(&self) -> usize {
-        self.proposed_changes.iter().filter(|change| matches!(change, ChangeReplicaSet::BeginEpoch { .. })).count()
+        self.proposed_changes
+            .iter()
+            .filter(|change| matches!(change, PlacementChange::BeginEpoch { .. }))
+            .count()
     }
 
     pub fn fence_count(&self, node: u32) -> usize {

@@ -30,19 +30,19 @@ fn inject_fault(cluster: &mut SimCluster) {
         10 => cluster.max_delay_ms = cluster.rng.random_range(0..150),
         11 => cluster.loss_percent = cluster.rng.random_range(0..15),
         12 => {
-            let _ = cluster.state.apply_change(ChangeReplicaSet::Drain { node });
+            let _ = cluster.state.apply_change(PlacementChange::Drain { node });
         }
         13 => {
-            let _ = cluster.state.apply_change(ChangeReplicaSet::Undrain { node });
+            let _ = cluster.state.apply_change(PlacementChange::Undrain { node });
         }
         14 => {
             let shards = cluster.state.shards().count() as u16;
             let shard = shard(cluster.rng.random_range(0..shards));
-            let _ = cluster.state.apply_change(ChangeReplicaSet::Move { shard, from: node, to: other_node });
+            let _ = cluster.state.apply_change(PlacementChange::Move { shard, from: node, to: other_node });
         }
         15 => {
             let replicas = cluster.rng.random_range(1..=3);
-            let _ = cluster.state.apply_change(ChangeReplicaSet::SetReplication { replicas });
+            let _ = cluster.state.apply_change(PlacementChange::SetReplication { replicas });
         }
         _ => cluster.repair_logs(),
     }
@@ -95,7 +95,10 @@ fn elections_are_safe_and_live_under_faults() {
         let (elections, changes) = run.unwrap_or_else(|_| panic!("seed {seed} fails"));
         elections_and_changes = (elections_and_changes.0 + elections, elections_and_changes.1 + changes);
     }
-    assert!(elections_and_changes.0 > 8 * SEED_COUNT as usize && elections_and_changes.1 > SEED_COUNT as usize, "too little happened: {elections_and_changes:?}");
+    assert!(
+        elections_and_changes.0 > 8 * SEED_COUNT as usize && elections_and_changes.1 > SEED_COUNT as usize,
+        "too little happened: {elections_and_changes:?}"
+    );
 }
 
 /// Node 1's outgoing links are cut, so it receives messages but its heartbeats are lost. It must not be elected

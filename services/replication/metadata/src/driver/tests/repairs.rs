@@ -35,7 +35,7 @@ fn creates_desired_shards_on_live_nodes() {
     harness.run(200, &[1, 2, 4]);
     assert_eq!(harness.proposed_changes.len(), 20);
     for change in &harness.proposed_changes {
-        let ChangeReplicaSet::CreateShard { members, .. } = change else { panic!("{change:?}") };
+        let PlacementChange::CreateShard { members, .. } = change else { panic!("{change:?}") };
         assert_eq!(*members, node_ids(&[1, 2]), "as many as there are; not the full one");
     }
 }
@@ -44,18 +44,18 @@ fn creates_desired_shards_on_live_nodes() {
 fn places_shards_even_if_all_nodes_are_draining() {
     let mut harness = Harness::new(2);
     harness.hold_proposals = true;
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.step(Input::DesiredShards(vec![shard(0)]));
     harness.run(600, &[1, 2]);
     assert_eq!(
         harness.proposed_changes,
-        [ChangeReplicaSet::CreateShard { shard: shard(0), members: node_ids(&[2]) }],
+        [PlacementChange::CreateShard { shard: shard(0), members: node_ids(&[2]) }],
         "not at the drained one"
     );
 
     let mut harness = Harness::new(2);
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(2) });
+    harness.apply(PlacementChange::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::Drain { node: NodeId(2) });
     harness.step(Input::DesiredShards(vec![shard(0)]));
     harness.run(600, &[1, 2]);
     assert_eq!(harness.state.shard(shard(0)).unwrap().members, node_ids(&[1, 2]));
@@ -66,7 +66,8 @@ fn restored_region(holders: &[(u32, u64)]) -> Harness {
     let mut harness = Harness::new(6);
     let holders = holders.iter().map(|(node, seq)| (NodeId(*node), Seq(*seq))).collect();
     let home_origin = Some(Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin });
-    let config = Config { home_origin, past_shard_holders: [(shard(0), holders)].into(), ..Config::default() };
+    let config =
+        Config { home_origin, past_shard_holders: [(shard(0), holders)].into(), ..Config::default() };
     harness.driver = Driver::new(config, Timestamp(0));
     harness.hold_proposals = true;
     harness.step(Input::DesiredShards(vec![shard(0), shard(1)]));
@@ -77,7 +78,7 @@ fn restored_region(holders: &[(u32, u64)]) -> Harness {
 fn initial_replica_sets(harness: &Harness) -> [Option<Vec<NodeId>>; 2] {
     [0, 1].map(|no| {
         harness.proposed_changes.iter().rev().find_map(|change| match change {
-            ChangeReplicaSet::CreateShard { shard: target, members } if *target == shard(no) => {
+            PlacementChange::CreateShard { shard: target, members } if *target == shard(no) => {
                 Some(members.clone())
             }
             _ => None,
@@ -138,15 +139,18 @@ fn waits_for_longest_holder_until_removed() {
         initial_replica_sets(&harness)[0].is_none() && initial_replica_sets(&harness)[1].is_some(),
         "other shards wait for nobody"
     );
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(5) });
+    harness.apply(PlacementChange::Drain { node: NodeId(5) });
     harness.run(1_000, &[1, 2, 3, 4, 6]);
     assert_eq!(initial_replica_sets(&harness)[0], None, "it may yet come");
     harness.run(200, &[1, 2, 3, 4, 5, 6]);
-    assert!(initial_replica_sets(&harness)[0].as_ref().unwrap().contains(&NodeId(5)), "and is welcome as it goes");
+    assert!(
+        initial_replica_sets(&harness)[0].as_ref().unwrap().contains(&NodeId(5)),
+        "and is welcome as it goes"
+    );
 
     let mut harness = restored_region(&[(5, 9), (6, 7)]);
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(5) });
-    harness.apply(ChangeReplicaSet::RemoveNode { node: NodeId(5) });
+    harness.apply(PlacementChange::Drain { node: NodeId(5) });
+    harness.apply(PlacementChange::RemoveNode { node: NodeId(5) });
     harness.run(1_000, &[1, 2, 3, 4, 6]);
     assert!(initial_replica_sets(&harness)[0].as_ref().unwrap().contains(&NodeId(6)));
 }
@@ -187,14 +191,14 @@ fn past_shard_follows_current_shard() {
         let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
         harness.driver = Driver::new(Config { home_origin: Some(home), ..Config::default() }, Timestamp(0));
         let current = ShardId { origin: home, ..shard(0) };
-        harness.apply(ChangeReplicaSet::CreateShard { shard: current, members: node_ids(&[3, 4, 5]) });
+        harness.apply(PlacementChange::CreateShard { shard: current, members: node_ids(&[3, 4, 5]) });
         harness.heartbeat_all();
         let live_nodes: Vec<u32> = (1..=5).filter(|node| Some(*node) != unreachable).collect();
         harness.run_until_stable(&live_nodes);
         let expected: &[u32] = if unreachable.is_some() { &[1, 3, 4, 5] } else { &[3, 4, 5] };
         assert_eq!(harness.row().members, node_ids(expected), "{unreachable:?}");
         for change in &harness.proposed_changes {
-            if let ChangeReplicaSet::ChangeReplicaSet { shard: target, members, .. } = change {
+            if let PlacementChange::ChangeReplicaSet { shard: target, members, .. } = change {
                 assert!(*target == shard(0) && members.len() >= 3, "nobody goes before another has come");
             }
         }
@@ -217,7 +221,7 @@ fn past_shard_harness_with_full(nodes: u32, current: &[u32], disk_full_nodes: Ve
     let past_shard_holders = [(shard(0), [(NodeId(1), Seq(10))].into())].into();
     let config = Config { home_origin: Some(home), past_shard_holders, ..Config::default() };
     harness.driver = Driver::new(config, Timestamp(0));
-    harness.apply(ChangeReplicaSet::CreateShard {
+    harness.apply(PlacementChange::CreateShard {
         shard: ShardId { origin: home, ..shard(0) },
         members: node_ids(current),
     });
@@ -229,11 +233,13 @@ fn past_shard_harness_with_full(nodes: u32, current: &[u32], disk_full_nodes: Ve
 fn keeps_longest_holder_until_majority_catches_up() {
     for (settled, durable, keeps_holder) in [(true, 9, true), (false, 10, true), (true, 10, false)] {
         let mut harness = past_shard_harness(3, &[2, 3]);
-        harness.apply(ChangeReplicaSet::SetReplication { replicas: 2 });
+        harness.apply(PlacementChange::SetReplication { replicas: 2 });
         (harness.reports_committed, harness.reported_durable_seq) = (settled, durable);
         harness.run(3_000, &[1, 2, 3]);
-        let removed_member =
-            harness.proposed_changes.iter().any(|change| matches!(change, ChangeReplicaSet::ChangeReplicaSet { .. }));
+        let removed_member = harness
+            .proposed_changes
+            .iter()
+            .any(|change| matches!(change, PlacementChange::ChangeReplicaSet { .. }));
         assert_eq!(removed_member, !keeps_holder, "settled: {settled}, durable up to {durable}");
     }
 }
@@ -248,7 +254,7 @@ fn removes_dead_longest_holder_only_if_drained() {
     assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 4]), "dead for long");
     // Node 1 returns, is drained, and restarts during the drain.
     harness.run(1_000, &[1, 2, 3, 4]);
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.run_until_stable(&[2, 3, 4]);
     assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 4]), "it may come back with what it holds");
     harness.run(DEAD_MEMBER_GRACE_MS, &[2, 3, 4]);
@@ -265,9 +271,9 @@ fn past_shard_removes_draining_member_first() {
     let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
     let current = ShardId { origin: home, ..shard(0) };
     let (version, members) = (harness.state.shard(current).unwrap().version, node_ids(&[2, 3]));
-    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: current, version, members });
+    harness.apply(PlacementChange::ChangeReplicaSet { shard: current, version, members });
     harness.reported_durable_seq = 10;
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(4) });
+    harness.apply(PlacementChange::Drain { node: NodeId(4) });
     harness.run_until_stable(&[1, 2, 3, 4]);
     assert_eq!(harness.row().members, node_ids(&[1, 2, 3]));
 }
@@ -279,7 +285,7 @@ fn places_past_shard_elsewhere_while_nodes_are_full() {
     let all_nodes = [1, 2, 3, 4, 5];
     harness.run_until_stable(&all_nodes);
     assert_eq!(harness.row().members, node_ids(&[1, 2, 3]), "it lacks nobody");
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.run_until_stable(&all_nodes);
     assert_eq!(harness.row().members, node_ids(&[2, 3, 5]));
     harness.disk_full_nodes = vec![];
@@ -295,7 +301,7 @@ fn unremovable_member_causes_no_repeated_set_changes() {
         let mut harness = past_shard_harness_with_full(5, &[2, 3, 4], vec![4]);
         harness.reported_durable_seq = 9;
         if is_drained {
-            harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+            harness.apply(PlacementChange::Drain { node: NodeId(1) });
             harness.run(10_000, &[2, 3, 4, 5]);
         } else {
             harness.run(DEAD_MEMBER_GRACE_MS, &[2, 3, 4, 5]);
@@ -311,7 +317,7 @@ fn unremovable_member_causes_no_repeated_set_changes() {
 #[test]
 fn cancels_move_of_past_shard() {
     let mut harness = past_shard_harness(4, &[1, 2, 3]);
-    harness.apply(ChangeReplicaSet::Move { shard: shard(0), from: NodeId(1), to: NodeId(4) });
+    harness.apply(PlacementChange::Move { shard: shard(0), from: NodeId(1), to: NodeId(4) });
     harness.run_until_stable(&[1, 2, 3, 4]);
     assert_eq!((harness.row().members.clone(), harness.row().pending_move), (node_ids(&[1, 2, 3]), None));
 }
@@ -320,9 +326,9 @@ fn cancels_move_of_past_shard() {
 fn past_shard_leaves_node_after_current_shard() {
     let mut harness = past_shard_harness(4, &[1, 2, 3]);
     harness.reported_durable_seq = 10;
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.run(5_000, &[1, 2, 3, 4]);
-    let changes_past_shard = |change: &&ChangeReplicaSet| matches!(change, ChangeReplicaSet::SetLearner { shard: target, .. } | ChangeReplicaSet::ChangeReplicaSet { shard: target, .. } if *target == shard(0));
+    let changes_past_shard = |change: &&PlacementChange| matches!(change, PlacementChange::SetLearner { shard: target, .. } | PlacementChange::ChangeReplicaSet { shard: target, .. } if *target == shard(0));
     assert_eq!(harness.proposed_changes.iter().find(changes_past_shard), None, "it would have to come back");
 }
 
@@ -339,7 +345,7 @@ fn keeps_member_that_returns_in_time() {
 fn no_learner_on_a_full_or_draining_node() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
     harness.disk_full_nodes = vec![4];
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(5) });
+    harness.apply(PlacementChange::Drain { node: NodeId(5) });
     harness.run(DEAD_MEMBER_GRACE_MS + 1_000, &[1, 2, 4, 5]);
     assert_eq!(harness.row().learner, None);
 }
@@ -347,10 +353,10 @@ fn no_learner_on_a_full_or_draining_node() {
 #[test]
 fn replaces_draining_member_immediately() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.run_until_stable(&[1, 2, 3, 4]);
     assert_eq!(harness.row().members, node_ids(&[2, 3, 4]));
-    harness.apply(ChangeReplicaSet::RemoveNode { node: NodeId(1) });
+    harness.apply(PlacementChange::RemoveNode { node: NodeId(1) });
 }
 
 #[test]
@@ -363,7 +369,7 @@ fn adds_replicas_to_undersized_replica_set() {
 #[test]
 fn executes_operator_move() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
-    harness.apply(ChangeReplicaSet::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
+    harness.apply(PlacementChange::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
     harness.run_until_stable(&[1, 2, 3, 4, 5]);
     assert_eq!((harness.row().members.clone(), harness.row().pending_move), (node_ids(&[2, 3, 5]), None));
 }
@@ -371,8 +377,8 @@ fn executes_operator_move() {
 #[test]
 fn cancels_move_to_draining_node() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
-    harness.apply(ChangeReplicaSet::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(5) });
+    harness.apply(PlacementChange::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
+    harness.apply(PlacementChange::Drain { node: NodeId(5) });
     harness.run_until_stable(&[1, 2, 3, 4, 5]);
     assert_eq!((harness.row().members.clone(), harness.row().pending_move), (node_ids(&[1, 2, 3]), None));
 }
@@ -380,7 +386,7 @@ fn cancels_move_to_draining_node() {
 #[test]
 fn new_set_needs_live_majority() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(2) });
+    harness.apply(PlacementChange::Drain { node: NodeId(2) });
     harness.run(3_000, &[1, 2, 4]);
     assert_eq!(harness.row().learner, Some(NodeId(4)));
     // Node 4 joins and then dies. Without node 2, only node 1 of {1, 3, 4} would be live.
@@ -397,12 +403,12 @@ fn new_set_needs_live_majority() {
 fn limits_concurrent_set_changes() {
     let mut harness = Harness::new(4);
     for no in 0..20 {
-        harness.apply(ChangeReplicaSet::CreateShard { shard: shard(no), members: node_ids(&[1, 2, 3]) });
-        harness.apply(ChangeReplicaSet::BeginEpoch { shard: shard(no), epoch: LeaderEpoch(1) });
+        harness.apply(PlacementChange::CreateShard { shard: shard(no), members: node_ids(&[1, 2, 3]) });
+        harness.apply(PlacementChange::BeginEpoch { shard: shard(no), epoch: LeaderEpoch(1) });
         let (node, boot) = (NodeId(1), Boot(1));
-        harness.apply(ChangeReplicaSet::Elect { shard: shard(no), epoch: LeaderEpoch(1), node, boot });
+        harness.apply(PlacementChange::Elect { shard: shard(no), epoch: LeaderEpoch(1), node, boot });
     }
-    harness.apply(ChangeReplicaSet::Drain { node: NodeId(3) });
+    harness.apply(PlacementChange::Drain { node: NodeId(3) });
     harness.run(3_000, &[1, 2, 3, 4]);
     let changing_shards = harness.state.shards().filter(|(_, row)| row.learner.is_some()).count();
     assert_eq!(changing_shards, 8);
@@ -413,7 +419,7 @@ fn sets_follow_replication_factor() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
     let all_nodes = [1, 2, 3, 4, 5];
     for replicas in [5, 3, 1, 3] {
-        harness.apply(ChangeReplicaSet::SetReplication { replicas });
+        harness.apply(PlacementChange::SetReplication { replicas });
         harness.run_until_stable(&all_nodes);
         let row = harness.row();
         assert_eq!(

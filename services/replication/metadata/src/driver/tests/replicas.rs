@@ -35,7 +35,7 @@ pub(super) enum Message {
     Announce(Vec<ElectionResult>),
     Append { shard: ShardId, epoch: u32, log: Log },
     Ack { shard: ShardId, epoch: u32, len: usize },
-    Propose(usize, Vec<ChangeReplicaSet>),
+    Propose(usize, Vec<PlacementChange>),
 }
 
 impl SimCluster {
@@ -46,10 +46,11 @@ impl SimCluster {
             .iter()
             .filter_map(|(shard, replica)| {
                 let epoch = replica.leader_epoch?;
-                let committed_in_epoch = replica.committed_len > 0 && replica.log[replica.committed_len - 1] == epoch;
-                let caught_up_learner = replica
-                    .learner
-                    .filter(|node| replica.acked_lens.get(node).is_some_and(|len| len + 2 >= replica.log.len()));
+                let committed_in_epoch =
+                    replica.committed_len > 0 && replica.log[replica.committed_len - 1] == epoch;
+                let caught_up_learner = replica.learner.filter(|node| {
+                    replica.acked_lens.get(node).is_some_and(|len| len + 2 >= replica.log.len())
+                });
                 Some(LeaderReport {
                     shard: *shard,
                     epoch: LeaderEpoch(epoch),
@@ -192,7 +193,12 @@ impl SimCluster {
         let history = self.committed_logs.entry(shard).or_default();
         let prefix = &replica.log[..majority_len];
         let common_len = history.len().min(prefix.len());
-        assert_eq!(history[..common_len], prefix[..common_len], "two histories of {shard} at {}", self.now_ms);
+        assert_eq!(
+            history[..common_len],
+            prefix[..common_len],
+            "two histories of {shard} at {}",
+            self.now_ms
+        );
         if prefix.len() > history.len() {
             *history = prefix.to_vec();
         }

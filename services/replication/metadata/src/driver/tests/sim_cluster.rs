@@ -65,7 +65,7 @@ impl SimCluster {
         for no in 0..shards {
             let first_member = rng.random_range(0..nodes);
             let members = (0..nodes.min(3)).map(|i| NodeId((first_member + i) % nodes + 1)).collect();
-            state.apply_change(ChangeReplicaSet::CreateShard { shard: shard(no), members }).unwrap();
+            state.apply_change(PlacementChange::CreateShard { shard: shard(no), members }).unwrap();
         }
         let node = Node { boot: 1, is_up: true, replicas: BTreeMap::new() };
         Self {
@@ -101,8 +101,13 @@ impl SimCluster {
         } else {
             self.drivers.clear();
         }
-        let running_nodes: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.is_up).map(|(id, _)| *id).collect();
-        let driver_node = if running_nodes.is_empty() { NodeId(1) } else { running_nodes[self.rng.random_range(0..running_nodes.len())] };
+        let running_nodes: Vec<NodeId> =
+            self.nodes.iter().filter(|(_, node)| node.is_up).map(|(id, _)| *id).collect();
+        let driver_node = if running_nodes.is_empty() {
+            NodeId(1)
+        } else {
+            running_nodes[self.rng.random_range(0..running_nodes.len())]
+        };
         let driver = Driver::new(self.config.clone(), Timestamp(self.now_ms));
         self.drivers.insert(
             self.next_driver_id,
@@ -158,7 +163,13 @@ impl SimCluster {
         for _ in 0..delivery_count {
             let deliver_at_ms = self.now_ms + STEP_MS + self.rng.random_range(0..=self.max_delay_ms);
             let receiver_boot = self.nodes[&to].boot;
-            self.in_flight.push(Envelope { deliver_at_ms, from, to, receiver_boot, message: message.clone() });
+            self.in_flight.push(Envelope {
+                deliver_at_ms,
+                from,
+                to,
+                receiver_boot,
+                message: message.clone(),
+            });
         }
     }
 
@@ -222,17 +233,19 @@ impl SimCluster {
     }
 
     /// Sends a proposal. Proposals of a deposed driver get an extra delay.
-    fn propose(&mut self, driver_id: usize, driver_node: NodeId, changes: Vec<ChangeReplicaSet>) {
+    fn propose(&mut self, driver_id: usize, driver_node: NodeId, changes: Vec<PlacementChange>) {
         let first_new_index = self.in_flight.len();
         self.send(driver_node, driver_node, Message::Propose(driver_id, changes));
         if self.drivers.get(&driver_id).is_some_and(|driver_id| driver_id.is_deposed) {
             let extra_delay = self.rng.random_range(0..800);
-            self.in_flight[first_new_index..].iter_mut().for_each(|envelope| envelope.deliver_at_ms += extra_delay);
+            self.in_flight[first_new_index..]
+                .iter_mut()
+                .for_each(|envelope| envelope.deliver_at_ms += extra_delay);
         }
     }
 
     /// Applies a proposal from any driver, in arrival order.
-    pub(super) fn apply_proposal(&mut self, driver_id: usize, changes: Vec<ChangeReplicaSet>) {
+    pub(super) fn apply_proposal(&mut self, driver_id: usize, changes: Vec<PlacementChange>) {
         if self.rng.random_ratio(self.loss_percent, 200) {
             return self.step_driver(driver_id, Input::ProposalFailed);
         }
@@ -241,9 +254,9 @@ impl SimCluster {
                 continue;
             }
             match change {
-                ChangeReplicaSet::BeginEpoch { .. } => self.epochs_begun += 1,
-                ChangeReplicaSet::ChangeReplicaSet { .. } => self.set_change_count += 1,
-                ChangeReplicaSet::Elect { shard, epoch, node, boot } => {
+                PlacementChange::BeginEpoch { .. } => self.epochs_begun += 1,
+                PlacementChange::ChangeReplicaSet { .. } => self.set_change_count += 1,
+                PlacementChange::Elect { shard, epoch, node, boot } => {
                     self.check_elected(shard, epoch, node, boot)
                 }
                 _ => {}
@@ -273,7 +286,8 @@ impl SimCluster {
             let leader = row.leader().ok_or_else(|| format!("{shard} has no leader: {row:?}"))?;
             let replica = self.nodes[&leader.node].replicas.get(&shard);
             let replica = replica.ok_or_else(|| format!("{shard}: the leader has no replica"))?;
-            let last_committed = replica.committed_len.checked_sub(1).map(|last_committed| replica.log[last_committed]);
+            let last_committed =
+                replica.committed_len.checked_sub(1).map(|last_committed| replica.log[last_committed]);
             if replica.leader_epoch != Some(leader.epoch.0) || last_committed != Some(leader.epoch.0) {
                 return Err(format!("{shard} is not led as elected: {row:?}, {replica:?}"));
             }

@@ -222,7 +222,13 @@ pub fn genesis(net: &TestNetwork, nodes: &[u32]) -> Genesis {
         feature_level: MAX_FEATURE_LEVEL,
         regions: nodes
             .iter()
-            .map(|&id| RegionRow::first_incarnation(RegionId(id as u16), RegionName::new(format!("r{id}")).unwrap(), 16))
+            .map(|&id| {
+                RegionRow::first_incarnation(
+                    RegionId(id as u16),
+                    RegionName::new(format!("r{id}")).unwrap(),
+                    16,
+                )
+            })
             .collect(),
         nodes: nodes
             .iter()

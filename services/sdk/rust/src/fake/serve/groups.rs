@@ -82,7 +82,8 @@ impl GroupService for FakeService {
         request: Request<v1::ResetGroupRequest>,
     ) -> Result<Response<v1::ResetGroupResponse>, Status> {
         let request = request.into_inner();
-        let (previous_cursor, new_cursor) = self.0.with_state(|state, now| state.reset_group(&request, now))?;
+        let (previous_cursor, new_cursor) =
+            self.0.with_state(|state, now| state.reset_group(&request, now))?;
         Ok(Response::new(v1::ResetGroupResponse {
             again: events_between(&new_cursor, &previous_cursor, None),
             skipped: events_between(&previous_cursor, &new_cursor, None),

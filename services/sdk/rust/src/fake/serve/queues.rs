@@ -40,8 +40,9 @@ impl QueueService for FakeService {
         let events = self.0.poll_until_ready(|state, now| {
             let deadline_ms = *deadline_ms.get_or_insert(now + request.wait_ms);
             state.ensure_queue(queue_ref, now)?;
-            let (events, next_due_ms) = state
-                .with_queue(queue_ref, now, |queue| (queue.lease(&request, now), queue.next_deadline_ms(now)))?;
+            let (events, next_due_ms) = state.with_queue(queue_ref, now, |queue| {
+                (queue.lease(&request, now), queue.next_deadline_ms(now))
+            })?;
             let retry_at = next_due_ms.map_or(deadline_ms, |next_due_ms| next_due_ms.min(deadline_ms));
             Ok(if events.is_empty() && now < deadline_ms {
                 PollResult::RetryAt(retry_at)

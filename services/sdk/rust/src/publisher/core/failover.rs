@@ -78,7 +78,8 @@ impl<W: Waiters> Core<W> {
             return;
         }
         let leave_region = |partition: &mut Partition<W>| partition.leave_region(allow_duplicates);
-        let possibly_stored_batches: Vec<DroppedBatch<W>> = self.partitions.iter_mut().flat_map(leave_region).collect();
+        let possibly_stored_batches: Vec<DroppedBatch<W>> =
+            self.partitions.iter_mut().flat_map(leave_region).collect();
         let error = PublishError::Stalled {
             waited: now.saturating_duration_since(self.region_health.last_served_at),
             events: self.pending_events,

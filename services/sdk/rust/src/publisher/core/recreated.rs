@@ -82,7 +82,9 @@ impl<W: Waiters> Core<W> {
             let rejection = |stored| PublishError::Refused { error: recreated.error.clone(), stored };
             let earlier = Arc::new(rejection(Stored::Unknown));
             let dropped_batches = self.partitions[index].drop_all(now);
-            for (position, DroppedBatch { waiters, event_count, attempts }) in dropped_batches.into_iter().enumerate() {
+            for (position, DroppedBatch { waiters, event_count, attempts }) in
+                dropped_batches.into_iter().enumerate()
+            {
                 let stored = stored_after_attempts(attempts);
                 let error = match position {
                     0 => rejection(stored),

@@ -37,7 +37,8 @@ impl TestCluster {
         let dir = tempfile::tempdir().unwrap();
         let log = File::create(dir.path().join("dev.log")).unwrap();
         let mut dev_command = Command::new(binary);
-        dev_command.args(["dev", "--processes", "--regions", "us", "--nodes", "1", "--until-stdin-ends", "--data"])
+        dev_command
+            .args(["dev", "--processes", "--regions", "us", "--nodes", "1", "--until-stdin-ends", "--data"])
             .arg(dir.path())
             .stdin(Stdio::piped())
             .stdout(log.try_clone().unwrap())

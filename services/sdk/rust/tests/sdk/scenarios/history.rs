@@ -62,7 +62,8 @@ impl History {
     /// Records an action, unless the member was killed.
     pub fn record(&self, member: &str, action: Action, delivered_event: &DeliveredEvent) {
         let mut entries = self.entries.lock();
-        let is_dead = |entry: &Entry| matches!(entry, Entry::Killed(killed_member) if killed_member == member);
+        let is_dead =
+            |entry: &Entry| matches!(entry, Entry::Killed(killed_member) if killed_member == member);
         if !entries.iter().any(is_dead) {
             entries.push(Entry::Action(member.to_owned(), action, delivered_event.clone()));
         }
@@ -105,13 +106,21 @@ impl History {
             let Entry::Action(member, Action::Handled, delivered_event) = entry else { continue };
             let previous_max_offset = max_offsets.get(&delivered_event.lane).copied();
             assert!(
-                delivered_event.may_be_repeated || previous_max_offset.is_none_or(|previous_max_offset| delivered_event.offset > previous_max_offset),
+                delivered_event.may_be_repeated
+                    || previous_max_offset
+                        .is_none_or(|previous_max_offset| delivered_event.offset > previous_max_offset),
                 "{member} handled {delivered_event:?} behind {previous_max_offset:?}, and it was not marked"
             );
-            max_offsets.insert(delivered_event.lane, previous_max_offset.unwrap_or_default().max(delivered_event.offset));
+            max_offsets.insert(
+                delivered_event.lane,
+                previous_max_offset.unwrap_or_default().max(delivered_event.offset),
+            );
             let is_first = handled.insert(delivered_event.number);
             if scenario.expect.repeats == Some(false) {
-                assert!(is_first && !delivered_event.may_be_repeated, "{member} handled {delivered_event:?} again");
+                assert!(
+                    is_first && !delivered_event.may_be_repeated,
+                    "{member} handled {delivered_event:?} again"
+                );
             }
         }
     }

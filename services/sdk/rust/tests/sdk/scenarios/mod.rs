@@ -140,7 +140,8 @@ impl ScenarioRunner {
         }
         let dead_letters = &scenario.expect.dead;
         self.members.values().for_each(|member| member.permits.add_permits(UNLIMITED_PERMITS));
-        let expected: BTreeSet<u64> = (0..self.published_count).filter(|event| !dead_letters.contains(event)).collect();
+        let expected: BTreeSet<u64> =
+            (0..self.published_count).filter(|event| !dead_letters.contains(event)).collect();
         self.history.wait_until(|history| history.handled_events().is_superset(&expected)).await;
         if scenario.queue.is_some() {
             self.check_dead_letters(dead_letters).await;
@@ -273,7 +274,8 @@ impl JobHandler {
         let delivered_event = DeliveredEvent::from(&job);
         self.history.record(&self.name, Action::Started, &delivered_event);
         self.permits.acquire().await?.forget();
-        let should_fail = self.scenario.fails.get(&delivered_event.number).is_some_and(|tries| job.tries <= *tries);
+        let should_fail =
+            self.scenario.fails.get(&delivered_event.number).is_some_and(|tries| job.tries <= *tries);
         let should_reject = self.scenario.rejects.contains(&delivered_event.number);
         let action = if should_fail || should_reject { Action::Failed } else { Action::Handled };
         self.history.record(&self.name, action, &delivered_event);

@@ -160,7 +160,8 @@ impl ClusterService for Node {
         if control.placement.is_old_version {
             return Err(Status::unimplemented(""));
         }
-        let nodes = nodes.into_iter().map(|node| v1::WorldNode { node: Some(node), usage: Some(fixed_node_usage()) });
+        let nodes =
+            nodes.into_iter().map(|node| v1::WorldNode { node: Some(node), usage: Some(fixed_node_usage()) });
         let region = v1::WorldRegion {
             id: 1,
             name: REGION.into(),
@@ -228,7 +229,8 @@ impl ClusterService for Node {
         let trim_cursor = trim.map(|trim| Cursor::from_bytes(&trim.before).unwrap());
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
         let settings = row.settings.clone().unwrap_or_default();
-        let has_expired = |settings: &v1::StreamSettings| settings.retention_ms.is_some_and(|ms| ms <= HOUR_MS);
+        let has_expired =
+            |settings: &v1::StreamSettings| settings.retention_ms.is_some_and(|ms| ms <= HOUR_MS);
         let lanes = lanes.iter().filter(|(_, batches)| !batches.is_empty());
         let lanes = lanes.map(|(&(partition, origin), batches)| {
             let end = end_offset(batches);

@@ -74,7 +74,8 @@ impl Node {
     async fn await_regions(&self, position: &mut v1::Position, count: u32, deadline_ms: u64) {
         let mut changes = self.control_changed.subscribe();
         let regions = || [&[REGION.to_owned()][..], &self.control.lock().mirrored_to].concat();
-        let enough_regions = async { while regions().len() < count as usize && changes.changed().await.is_ok() {} };
+        let enough_regions =
+            async { while regions().len() < count as usize && changes.changed().await.is_ok() {} };
         let timeout =
             if deadline_ms == 0 { DEFAULT_DURABILITY_TIMEOUT } else { Duration::from_millis(deadline_ms) };
         let _ = tokio::time::timeout(timeout, enough_regions).await;
@@ -120,7 +121,8 @@ impl Node {
                         continue;
                     }
                     tokio::time::sleep(faults.response_delay).await;
-                    let partitions = self.find_stream(stream).await.map_or(0, |(_, settings)| settings.partitions);
+                    let partitions =
+                        self.find_stream(stream).await.map_or(0, |(_, settings)| settings.partitions);
                     let result =
                         Some(result.map_or_else(|error| Outcome::Error(error.into()), Outcome::Published));
                     delayed_responses.push(v1::PublishBatchesResponse { request_id, result, partitions });

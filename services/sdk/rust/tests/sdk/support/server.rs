@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Request;
 
-use super::control::{RegionControl, Faults, Node};
+use super::control::{Faults, Node, RegionControl};
 
 /// The stream that every test region starts with.
 const STREAM: &str = "s";
@@ -62,10 +62,12 @@ impl FakeServer {
             port.bind(([127, 0, 0, 1], 0).into()).unwrap();
             let address = port.local_addr().unwrap();
             let listener = TcpListener::bind(address).unwrap();
-            let (bus, control, control_changed) = (bus.clone(), Arc::clone(&control), control_changed.clone());
+            let (bus, control, control_changed) =
+                (bus.clone(), Arc::clone(&control), control_changed.clone());
             control.lock().placement.endpoints.insert(id, format!("http://{address}"));
             let seed = seed + u64::from(id);
-            let mut server = Self { address, _port: port, bus, control, id, control_changed, runtime: None, seed };
+            let mut server =
+                Self { address, _port: port, bus, control, id, control_changed, runtime: None, seed };
             server.run(listener);
             server
         };

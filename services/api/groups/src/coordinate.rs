@@ -8,21 +8,19 @@ mod failover;
 mod inherit;
 mod protection;
 mod queue;
+mod reset_and_delete;
 mod scope;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use meridian_coordination::group::{Group, Heartbeat, LogTime, Now};
 use meridian_coordination::queue::Queue;
 use meridian_coordination::queue_settings::{Settings, millis, resolve};
-use meridian_coordination::stored::{GroupId, tombstone};
+use meridian_coordination::stored::GroupId;
 use meridian_region::Route;
 use meridian_shard::ShardHandle;
-use meridian_storage::StateRow;
 use meridian_types::{Cursor, Hlc, Partition, ShardId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
@@ -688,137 +686,6 @@ impl GroupCall<'_> {
             Some(queue_state) => with_queue_details(description, &queue_state.queue, self.manager),
             None => description,
         })
-    }
-
-    /// Returns the group, or fails with GROUP_IN_USE if it has active members or workers.
-    fn require_unused<'a>(&self, state: &'a mut GroupState, action: &str) -> Result<&'a mut Group, ApiError> {
-        if let Some(region) = self.active_elsewhere(state) {
-            return Err(active_elsewhere_error(&region));
-        }
-        if let Some(queue_state) = &state.queue_state {
-            self.check_queue_unused(&queue_state.queue, action)?;
-        }
-        let group = state.group.as_mut().ok_or_else(|| group_not_found(&self.id))?;
-        if group.members.is_empty() {
-            return Ok(group);
-        }
-        let hosts: BTreeSet<&str> = group.members.values().map(|member| member.host.as_str()).collect();
-        let hosts: Vec<&str> = hosts.into_iter().filter(|host| !host.is_empty()).take(5).collect();
-        let location = if hosts.is_empty() { String::new() } else { format!(" (on {})", hosts.join(", ")) };
-        let message = format!(
-            "group {} has active members, {} in total{location}: stop them before you {action} the group. If a \
-             member has crashed, wait for its session timeout",
-            self.id.name,
-            group.members.len()
-        );
-        Err(ApiError::new(Reason::GroupInUse, message))
-    }
-
-    fn check_queue_unused(&self, queue: &Queue, action: &str) -> Result<(), ApiError> {
-        let workers = queue.workers();
-        let message = if !workers.is_empty() {
-            let names: Vec<&str> =
-                workers.keys().map(|name| &**name).filter(|name| !name.is_empty()).take(5).collect();
-            let location = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
-            format!(
-                "queue {1} has workers with leased events, {0} in total{location}: stop them before you {action} \
-                 the queue. If a worker has crashed, wait for its leases to expire",
-                workers.len(),
-                self.id.name
-            )
-        } else if queue.has_failed_jobs() {
-            format!("queue {} is still moving events to its dead-letter stream: try again", self.id.name)
-        } else {
-            return Ok(());
-        };
-        Err(ApiError::new(Reason::GroupInUse, message).retry_after(Duration::from_secs(1)))
-    }
-
-    /// Moves the group to the requested start position, and returns its previous cursor.
-    async fn reset(&self, dry_run: bool) -> Result<Cursor, ApiError> {
-        let moves_queue = !dry_run && self.state()?.queue_state.is_some();
-        let start = if moves_queue {
-            Box::pin(self.manager.queue_start(&self.start_cursor)).await?
-        } else {
-            self.start_cursor.clone()
-        };
-        let (previous_cursor, ticket) = {
-            let mut state = self.state()?;
-            let queue_cursor = state.queue_state.as_ref().map(|queue_cursor| queue_cursor.queue.cursor());
-            if let Some(group) = state.group.as_ref().filter(|_| dry_run) {
-                return Ok(queue_cursor.unwrap_or_else(|| group.cursor(|_| true)));
-            }
-            let group = self.require_unused(&mut state, "reset")?;
-            let previous_cursor = queue_cursor.unwrap_or_else(|| group.cursor(|_| true));
-            group.reset_to(start.clone());
-            let term = group.term;
-            if let Some(queue_cursor) = &mut state.queue_state {
-                *queue_cursor = QueueState::new(queue_cursor.queue.reset_to(term, start));
-            }
-            self.coordinator.persist_group(&self.id, &mut state, &self.cell);
-            (previous_cursor, state.last_write_ticket)
-        };
-        // Wake the waiting workers, so that they continue from the new position.
-        self.cell.event_available.notify_waiters();
-        self.until_committed(ticket).await?;
-        Ok(previous_cursor)
-    }
-
-    async fn delete(&self) -> Result<bool, ApiError> {
-        self.check_unprotected(self.state()?.group.as_ref())?;
-        self.check_no_waiting_workers().await?;
-        let last_ticket = {
-            let mut state = self.state()?;
-            self.require_unused(&mut state, "delete")?;
-            state.last_write_ticket
-        };
-        self.until_committed(last_ticket).await?;
-        let dependent_keys = self.dependent_row_keys().await?;
-        let ticket = {
-            let mut state = self.state()?;
-            self.check_unprotected(state.group.as_ref())?;
-            let group = self.require_unused(&mut state, "delete")?;
-            let (term, is_global) = (group.effective_term(), group.is_global);
-            (state.group, state.queue_state, state.term) = (None, None, term);
-            // Write the tombstone first, because a group that lost only its positions would restart from the
-            // beginning.
-            let mut rows = vec![tombstone(&self.id, term, is_global)];
-            rows.extend(dependent_keys.into_iter().map(|key| StateRow { key, value: Bytes::new() }));
-            state.last_write_ticket = self.coordinator.writer.enqueue(rows);
-            state.last_write_ticket
-        };
-        self.until_committed(ticket).await?;
-        Ok(true)
-    }
-
-    /// Fails if a worker is waiting, because it would recreate the queue and reprocess the stream from the start.
-    /// Allows a second for the node to notice a worker that has just stopped.
-    async fn check_no_waiting_workers(&self) -> Result<(), ApiError> {
-        let deadline = Instant::now() + Duration::from_secs(1);
-        while self.cell.waiting_workers.load(Ordering::Relaxed) > 0 || self.is_between_polls()? {
-            if Instant::now() >= deadline {
-                let message = format!(
-                    "workers are waiting for events from queue {}: stop them before you delete the queue",
-                    self.id.name
-                );
-                return Err(ApiError::new(Reason::GroupInUse, message));
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        Ok(())
-    }
-
-    /// Returns the keys of all the group's rows except the group row itself.
-    async fn dependent_row_keys(&self) -> Result<Vec<Bytes>, ApiError> {
-        let shard = self.coordinator.leader.id;
-        wait_applied(&self.coordinator.leader).await?;
-        let mut keys = Vec::new();
-        let id = &self.id;
-        for prefix in [id.positions_prefix(), id.settled_prefix(), id.jobs_prefix(), id.dead_letters_key()] {
-            let rows = self.manager.scan_prefix(prefix, shard).await?;
-            keys.extend(rows.into_iter().filter(|row| !row.value.is_empty()).map(|row| row.key));
-        }
-        Ok(keys)
     }
 }
 

@@ -3,14 +3,16 @@
 //! Existing events are first compared with the backup. If they are a prefix of it, an earlier restore was interrupted,
 //! and this one resumes after them. No restore state has to be saved, and no event is stored twice.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+#[path = "restore_comparison.rs"]
+mod comparison;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_batch::Event as BatchEvent;
-use meridian_sdk::{Client, ConsumerOptions, Event, Item, PublisherOptions, StartFrom, v1};
-use meridian_types::{Cursor, Lane, Offset, Partition};
-use tokio::time::{Instant, timeout_at};
+use meridian_sdk::{Client, Event, PublisherOptions, v1};
+use meridian_types::{Cursor, Partition};
 
 use crate::archive::Archive;
 use crate::billing::{Terms, TermsBack};
@@ -19,8 +21,6 @@ use crate::groups::{GroupRestore, IfExists, RestoredGroups};
 use crate::key_order::KeyOrderedPublisher;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::merge::{MergedBatches, decode_records};
-use crate::other_regions::{OtherRegion, TrimmedStream};
-use crate::pack::LaneKey;
 use crate::size_limit::SizeLimitOverride;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, InvoicedThrough};
 use crate::{BackupError, Finding, Location, Progress, ProgressCallback};
@@ -337,269 +337,6 @@ struct RestoreTarget<'a> {
     client: &'a Client,
     name: &'a str,
     idle_timeout: Duration,
-}
-
-/// A target stream's state, settings and existing events.
-type Inspection = (StreamState, Option<v1::StreamSettings>, ExistingEvents);
-
-impl RestoreTarget<'_> {
-    async fn inspect(
-        &self,
-        progress: &mut Progress,
-        on_progress: ProgressCallback<'_>,
-    ) -> Result<Inspection, BackupError> {
-        let row = match self.client.admin().get_stream(self.name).await {
-            Ok(row) => row,
-            Err(error) => {
-                let error = BackupError::from(error);
-                return if error.is_not_found() {
-                    Ok((StreamState::New, None, ExistingEvents::default()))
-                } else {
-                    Err(error)
-                };
-            }
-        };
-        let settings = row.settings.unwrap_or_default();
-        let (cluster_partitions, backup_partitions) = (settings.partitions, self.entry.partitions);
-        let (state, existing) = match cluster_partitions == backup_partitions {
-            true => self.compare(progress, on_progress).await?,
-            false => {
-                let reason = format!(
-                    "the stream has {cluster_partitions} partitions in the cluster but {backup_partitions} in the backup"
-                );
-                (StreamState::Conflict(reason), ExistingEvents::default())
-            }
-        };
-        Ok((state, Some(settings), existing))
-    }
-
-    /// Compares the stream's retained events with the backup. Deleted events are ignored, because retention or a trim
-    /// may have removed them by mistake.
-    async fn compare(
-        &self,
-        progress: &mut Progress,
-        on_progress: ProgressCallback<'_>,
-    ) -> Result<(StreamState, ExistingEvents), BackupError> {
-        let conflict = |reason: String| Ok((StreamState::Conflict(reason), ExistingEvents::default()));
-        let latest = self.client.latest(self.name).await?;
-        if latest.cursor.lanes().all(|(_, next)| next == Offset::ZERO) {
-            return Ok((StreamState::Empty, ExistingEvents::default()));
-        }
-        // Use the retention state, because events that are about to be deleted may still be on disk.
-        let retained = self.client.admin().retention(self.name, None).await?.lanes;
-        let retained = retained
-            .into_iter()
-            .filter_map(|retention| Some((Lane::try_from(retention.lane.as_ref()?).ok()?, retention)));
-        let retained: HashMap<Lane, v1::KeptLane> = retained.collect();
-        let start = |lane: &Lane| Offset(retained.get(lane).map_or(0, |retention| retention.kept_from));
-        let lanes: Vec<(Lane, Offset, Offset)> =
-            latest.cursor.lanes().map(|(lane, next)| (lane, start(&lane).min(next), next)).collect();
-        let is_remote = |lane: Lane| lane.origin != latest.confirmed;
-        if lanes.iter().any(|(lane, first, next)| first < next && is_remote(*lane)) {
-            let has_local = lanes.iter().any(|(lane, first, next)| first < next && !is_remote(*lane));
-            let other_regions = retained.iter().filter(|(lane, retention)| {
-                retention.kept_from < retention.next && lane.origin.region != latest.confirmed.region
-            });
-            let other_regions: BTreeSet<&str> =
-                other_regions.map(|(_, retention)| retention.origin_region.as_str()).collect();
-            return conflict(foreign_events_message(has_local, &other_regions));
-        }
-        let deleted_events: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
-        if deleted_events > 0
-            && let Some(reason) = self.check_other_regions(&latest.cursor, &lanes).await?
-        {
-            return conflict(reason);
-        }
-        let existing_counts = lanes.iter().filter(|(_, first, next)| first < next);
-        let existing_counts: EventCounts =
-            existing_counts.map(|(lane, first, next)| (lane.partition, next.0 - first.0)).collect();
-        let backup_counts = events_by_partition(self.entry);
-        if existing_counts.is_empty() {
-            let state = if backup_counts.is_empty() { StreamState::Complete } else { StreamState::Empty };
-            return Ok((state, ExistingEvents { events: existing_counts, deleted_events }));
-        }
-        let has_more = existing_counts.iter().any(|(partition, events)| {
-            backup_counts.get(partition).is_none_or(|backup_count| events > backup_count)
-        });
-        if has_more {
-            return conflict("the stream already contains other events".to_owned());
-        }
-        let mut from = Cursor::start(latest.cursor.stream);
-        lanes.iter().for_each(|(lane, first, _)| from.set(lane.origin, lane.partition, *first));
-        // Compare each partition's first event first, which usually finds a conflict without reading everything.
-        let first_events: EventCounts = existing_counts.keys().map(|partition| (*partition, 1)).collect();
-        for events in [&first_events, &existing_counts] {
-            let retained = match self.backup_digests(events, progress, on_progress).await {
-                Err(BackupError::Damaged(reason)) => {
-                    return Ok((StreamState::Damaged(reason), ExistingEvents::default()));
-                }
-                retained => retained?,
-            };
-            if self.cluster_digests(events, &from).await? != retained {
-                return conflict("the stream already contains other events".to_owned());
-            }
-        }
-        let state = if existing_counts == backup_counts {
-            StreamState::Complete
-        } else {
-            StreamState::Partial(existing_counts.values().sum())
-        };
-        Ok((state, ExistingEvents { events: existing_counts, deleted_events }))
-    }
-
-    /// Returns the cursor after the backup's events, if this region's lanes start with all of those events.
-    async fn find_restored_end(
-        &self,
-        progress: &mut Progress,
-        on_progress: ProgressCallback<'_>,
-    ) -> Result<Option<Cursor>, BackupError> {
-        let (latest, backup_counts) = (self.client.latest(self.name).await?, events_by_partition(self.entry));
-        let (local_origin, mut from) = (latest.confirmed, latest.cursor);
-        let retained = self.client.admin().retention(self.name, None).await?.lanes;
-        let lacks_events =
-            backup_counts.iter().any(|(partition, events)| from.next(local_origin, *partition).0 < *events);
-        if lacks_events || retained.iter().any(|lane| lane.kept_from > 0) {
-            return Ok(None);
-        }
-        let mut end = Cursor::start(from.stream);
-        for (&partition, &events) in &backup_counts {
-            from.set(local_origin, partition, Offset::ZERO);
-            end.set(local_origin, partition, Offset(events));
-        }
-        let backup_digests = match self.backup_digests(&backup_counts, progress, on_progress).await {
-            Err(BackupError::Damaged(_)) => return Ok(None),
-            digests => digests?,
-        };
-        Ok((self.cluster_digests(&backup_counts, &from).await? == backup_digests).then_some(end))
-    }
-
-    /// Returns a conflict message if another region may still have events that this region deleted, because the restore
-    /// would duplicate them there.
-    async fn check_other_regions(
-        &self,
-        end: &Cursor,
-        lanes: &[(Lane, Offset, Offset)],
-    ) -> Result<Option<String>, BackupError> {
-        let retained_ranges =
-            lanes.iter().map(|(lane, first, next)| (LaneKey::from(*lane), (*first, *next))).collect();
-        let trimmed_streams = [TrimmedStream {
-            client: self.client.clone(),
-            tenant: self.entry.tenant.clone(),
-            name: self.name.to_owned(),
-            retained_ranges,
-            end: end.clone(),
-        }];
-        let topology = self.client.admin().topology().await?;
-        for region in OtherRegion::list_from_topology(&topology) {
-            let older_events = region.count_older_events(&trimmed_streams).await;
-            match older_events.as_deref() {
-                None => {
-                    let name = &region.name;
-                    return Ok(Some(format!("cannot check whether region {name} has events of the stream")));
-                }
-                Some([older_events, ..]) => {
-                    let (name, events) = (&region.name, older_events.events);
-                    return Ok(Some(format!(
-                        "{events} events were deleted in this region, but region {name} still stores them"
-                    )));
-                }
-                Some([]) => {}
-            }
-        }
-        Ok(None)
-    }
-
-    /// Returns a digest per partition of the first `existing` events in the cluster, starting at `from`.
-    async fn cluster_digests(
-        &self,
-        existing: &EventCounts,
-        from: &Cursor,
-    ) -> Result<Vec<blake3::Hash>, BackupError> {
-        let from = StartFrom::Cursor(from.clone());
-        let options = ConsumerOptions { from, timeout: self.idle_timeout, ..ConsumerOptions::default() };
-        let mut consumer = self.client.consumer(self.name, options)?;
-        let mut prefix_hasher = PrefixHasher::new(existing);
-        let mut last_progress = Instant::now();
-        while !prefix_hasher.is_complete() {
-            let Ok(item) = timeout_at(last_progress + self.idle_timeout, consumer.next()).await else {
-                // A timeout means that events were deleted in the meantime, so return no digests, which match no
-                // backup.
-                return Ok(Vec::new());
-            };
-            if let Item::Event(event) = item? {
-                last_progress = Instant::now();
-                let (key, value, headers) = (event.key, event.value, event.headers);
-                let timestamp = event.timestamp;
-                prefix_hasher.add(event.lane.partition, &BatchEvent { key, value, headers, timestamp });
-            }
-        }
-        Ok(prefix_hasher.digests())
-    }
-
-    /// Returns a digest per partition of the first `existing` events in the backup.
-    async fn backup_digests(
-        &self,
-        existing: &EventCounts,
-        progress: &mut Progress,
-        on_progress: ProgressCallback<'_>,
-    ) -> Result<Vec<blake3::Hash>, BackupError> {
-        let mut prefix_hasher = PrefixHasher::new(existing);
-        let mut batches = MergedBatches::new(self.archive, self.entry);
-        while !prefix_hasher.is_complete()
-            && let Some(batch) = batches.next().await?
-        {
-            let partition = batch.lane.partition;
-            for record in decode_records(batch)? {
-                progress.events += u64::from(prefix_hasher.add(partition, &record.event));
-            }
-            on_progress(*progress);
-        }
-        Ok(prefix_hasher.digests())
-    }
-}
-
-/// Hashes a given number of leading events in each partition.
-struct PrefixHasher {
-    partition_hashers: BTreeMap<Partition, (u64, blake3::Hasher)>,
-}
-
-impl PrefixHasher {
-    fn new(existing: &EventCounts) -> Self {
-        let remaining =
-            existing.iter().map(|(partition, events)| (*partition, (*events, blake3::Hasher::new())));
-        Self { partition_hashers: remaining.collect() }
-    }
-
-    fn is_complete(&self) -> bool {
-        self.partition_hashers.values().all(|(remaining, _)| *remaining == 0)
-    }
-
-    /// Hashes an event. Returns `false` if it lies beyond the prefix.
-    fn add(&mut self, partition: Partition, event: &BatchEvent) -> bool {
-        let Some((remaining, hasher)) =
-            self.partition_hashers.get_mut(&partition).filter(|(remaining, _)| *remaining > 0)
-        else {
-            return false;
-        };
-        *remaining -= 1;
-        let mut hash_field = |bytes: Option<&[u8]>| {
-            let length = bytes.map_or(u64::MAX, |bytes| bytes.len() as u64);
-            hasher.update(&length.to_le_bytes()).update(bytes.unwrap_or_default());
-        };
-        hash_field(Some(&event.timestamp.0.to_le_bytes()));
-        hash_field(event.key.as_deref());
-        hash_field(event.value.as_deref());
-        hash_field(Some(&(event.headers.len() as u64).to_le_bytes()));
-        for header in &event.headers {
-            hash_field(Some(header.key.as_bytes()));
-            hash_field(header.value.as_deref());
-        }
-        true
-    }
-
-    fn digests(&self) -> Vec<blake3::Hash> {
-        self.partition_hashers.values().map(|(_, hasher)| hasher.finalize()).collect()
-    }
 }
 
 /// Counts a backup's events in each partition, over all regions.

@@ -18,6 +18,7 @@ mod replay;
 mod replay_point;
 mod reserve;
 mod reserve_loan;
+mod rollover;
 mod scan;
 mod span_cache;
 mod span_reader;
@@ -26,7 +27,6 @@ mod zeroing;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -36,7 +36,6 @@ pub use error::{ReadError, VolumeError, WriteError};
 pub use extent::Extent;
 pub use file_header::{FileHeader, FileHeaderError, file_name, file_number};
 pub(crate) use file_pool::FilePool;
-use file_pool::has_leftovers;
 pub use reader::VolumeReader;
 pub use recovery::{Damage, DamageKind, Recovered, TornTail};
 pub use released::ReleasedFiles;
@@ -51,13 +50,11 @@ pub use survey::survey;
 use crate::aligned::BLOCK_BYTES;
 use crate::disk::{Disk, is_disk_full};
 use crate::identity::DiskIdentity;
-use crate::invariants;
 use crate::location::FrameLocation;
 use crate::record::{Entry, Promise};
 use crate::round::RoundBuilder;
-use file_cache::{VolumeFiles, is_out_of_descriptors};
+use file_cache::VolumeFiles;
 use recovery::{Recovery, WritePosition, max_round_len, padded_round_len};
-use replay_point::EMPTY_LOG_TAIL;
 use reserve_loan::ReserveLoan;
 use span_cache::SpanCache;
 use survey::DirListing;
@@ -650,183 +647,6 @@ impl Volume {
             observer(RoundTiming { total_time, sync_time: total_time - write_time });
         }
         Ok((number, round_start_byte))
-    }
-
-    /// Switches to a new file. Its header is synced before the rename, and the rename before the first round.
-    fn roll_file(&mut self) -> Result<(), WriteError> {
-        let spare_name = self.pool.take()?;
-        self.roll_to(spare_name)?;
-        self.reserve_loan = ReserveLoan::NotBorrowed;
-        Ok(())
-    }
-
-    fn roll_to(&mut self, spare_name: String) -> Result<(), WriteError> {
-        self.zero_unused_space()?;
-        let header = FileHeader {
-            number: self.next_file,
-            generation: self.next_file,
-            first_round: self.next_round,
-            len: self.config.file_bytes,
-            released_files: self.released_files.clone(),
-        };
-        let name = file_name(header.number);
-        let open_result = self.files.cache().retry_on_fd_limit(|| self.disk.open(&spare_name));
-        let result = open_result.and_then(|file| {
-            file.write_at(&header.to_blocks(&self.identity.secret), 0)?;
-            file.sync_data()?;
-            self.disk.rename(&spare_name, &name)
-        });
-        match result {
-            Err(error) if is_disk_full(&error) || is_out_of_descriptors(&error) => {
-                self.pool.put_back(spare_name);
-                return Err(WriteError::NoSpace);
-            }
-            other => other.map_err(WriteError::Fatal)?,
-        }
-        self.disk.sync_dir().map_err(WriteError::Fatal)?;
-        // Reopen the file under its final name.
-        let file = self
-            .files
-            .cache()
-            .retry_on_fd_limit(|| self.disk.open_for_rounds(&name))
-            .map_err(WriteError::Fatal)?;
-        let (file_number, byte_offset) = (header.number, header.data_start_byte());
-        self.files.add(file_number, byte_offset);
-        self.first_rounds.insert(file_number, header.first_round);
-        self.next_file += 1;
-        if let Some(replay_point) = self.replay_point_at(&header) {
-            self.replay_points.push(replay_point);
-        }
-        let (generation, file_len, has_leftovers) =
-            (header.generation, self.config.file_bytes, has_leftovers(&spare_name));
-        self.write_position =
-            Some(WritePosition { file_number, generation, file, byte_offset, file_len, has_leftovers });
-        Ok(())
-    }
-
-    /// Returns the replay point at the start of a new file, or `None` if the volume is damaged or a tail's location is
-    /// unknown.
-    fn replay_point_at(&self, header: &FileHeader) -> Option<ReplayPoint> {
-        // Include fully truncated logs, so that recovery from this point does not treat their old frames as valid.
-        let resolve_location = |(shard, tail): (&ShardId, &LogTail)| match tail.seq {
-            Seq::ZERO => Some((*shard, EMPTY_LOG_TAIL)),
-            seq => Some((*shard, (seq, tail.location?))),
-        };
-        let log_tails = self.log_tails.iter().map(resolve_location).collect::<Option<BTreeMap<_, _>>>();
-        let log_tails = log_tails.filter(|_| self.is_clean)?;
-        Some(ReplayPoint {
-            first_file: self.first_file,
-            start_file: header.number,
-            generation: header.generation,
-            first_round: header.first_round,
-            log_tails,
-            promises: self.promises.clone(),
-        })
-    }
-
-    /// Releases compacted files and rolls to a new file. Their live frames must have been rewritten, and the index
-    /// flushed.
-    ///
-    /// First rewrites each shard's last promise, log end, doubt and `applied` seq. `files` pairs each file with the
-    /// last round seen in it; if it is empty, the volume only rolls. Returns the files that could be released, which
-    /// the caller recycles once they have no readers.
-    ///
-    /// # Errors
-    /// See [`WriteError`]. After [`WriteError::NoSpace`] nothing is released.
-    pub fn release(
-        &mut self,
-        files: &[(u64, u64)],
-        applied: &[(ShardId, Seq)],
-    ) -> Result<Vec<u64>, WriteError> {
-        self.check_poison()?;
-        let (mut released, mut released_files) = (self.released_files.clone(), Vec::new());
-        for &(file, last_round) in files {
-            // Keep the file if it has writes that compaction did not see, or if damage hid a promise, because neither
-            // was rewritten.
-            let rounds = self.round_range(file).filter(|rounds| rounds.1 == last_round);
-            if self.shards_with_hidden_promise.is_empty()
-                && rounds.is_some_and(|rounds| released.add(file, rounds))
-            {
-                released_files.push(file);
-            }
-        }
-        if released_files.is_empty() && !files.is_empty() {
-            return Ok(released_files);
-        }
-        // Set aside any staged write that is waiting for disk space, and restore it afterwards.
-        let suspended_round = self.suspend_round();
-        let result = self.write_release(released, applied);
-        self.resume_round(suspended_round);
-        result?;
-        if !released_files.is_empty() {
-            self.pool.update_recycle_limit();
-        }
-        for file in &released_files {
-            self.first_rounds.remove(file);
-        }
-        Ok(released_files)
-    }
-
-    fn write_release(
-        &mut self,
-        released: ReleasedFiles,
-        applied: &[(ShardId, Seq)],
-    ) -> Result<(), WriteError> {
-        let promises = self.promises.values().map(|promise| Entry::Promise(*promise));
-        let log_ends = self.log_tails.iter().filter(|_| invariants::must_rewrite_log_ends());
-        let log_ends = log_ends.map(|(shard, tail)| (*shard, tail.seq.next()));
-        let log_ends = log_ends.map(|(shard, from)| Entry::Truncation { shard, from });
-        let doubts = self
-            .doubt_start_seqs
-            .iter()
-            .map(|(shard, from)| Entry::Doubt { shard: *shard, from: Some(*from) });
-        let applied =
-            applied.iter().map(|(shard, through)| Entry::Applied { shard: *shard, through: *through });
-        let records: Vec<Entry> = promises.chain(log_ends).chain(doubts).chain(applied).collect();
-        for entries in records.chunks(MAX_RECORDS_PER_ROUND) {
-            match self.write_round(entries) {
-                Err(WriteError::NoSpace) => self.roll_to_release().and_then(|()| self.write_round(entries)),
-                write_result => write_result,
-            }?;
-        }
-        let previous_released = std::mem::replace(&mut self.released_files, released);
-        self.roll_to_release().inspect_err(|_| self.released_files = previous_released)
-    }
-
-    /// Returns live files that must be compacted because the file header's list of released ranges is almost full.
-    /// Releasing them merges two ranges.
-    pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
-        self.released_files.smallest_gap()
-    }
-
-    /// Returns the last seq of each known shard's log; 0 if it was fully truncated.
-    pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
-        self.log_tails.iter().map(|(shard, tail)| (*shard, tail.seq)).collect()
-    }
-
-    fn roll_to_release(&mut self) -> Result<(), WriteError> {
-        let (spare_name, loan) = match self.pool.take() {
-            Err(WriteError::NoSpace) => (self.pool.borrow_from_reserve(0), ReserveLoan::ThisProcess),
-            taken => (taken, ReserveLoan::NotBorrowed),
-        };
-        let roll_result = spare_name.and_then(|spare_name| self.roll_to(spare_name));
-        self.reserve_loan = if roll_result.is_ok() { loan } else { self.reserve_loan };
-        self.poison_if_fatal(roll_result)
-    }
-
-    /// Returns the first and last round of a sealed file, or `None` if they are unknown.
-    fn round_range(&self, file: u64) -> Option<(u64, u64)> {
-        let first_round = *self.first_rounds.get(&file)?;
-        if self.write_position.as_ref().is_none_or(|position| position.file_number == file) {
-            return None;
-        }
-        let next_file_round = self.first_rounds.range(file + 1..).next().map(|(_, round)| *round)?;
-        let last_round = self
-            .released_files
-            .next_released_round(first_round + 1)
-            .map_or(next_file_round, |released| released.min(next_file_round))
-            - 1;
-        Some((first_round, last_round))
     }
 
     fn check_poison(&self) -> Result<(), WriteError> {

@@ -17,6 +17,7 @@ mod keys;
 pub mod lanes;
 mod losses;
 mod merge;
+mod outcomes;
 mod progress;
 pub mod redrive;
 mod retention;
@@ -40,7 +41,6 @@ use self::keys::KeyOrder;
 use self::lanes::{LaneDemand, LaneFilter, ReadyList};
 use self::progress::LaneProgress;
 pub use self::string_pool::worker_key;
-use self::string_pool::worker_name;
 use super::group::Now;
 use super::queue_settings::Settings;
 
@@ -64,8 +64,6 @@ const PREFETCH_LEAD_TIME: Duration = Duration::from_secs(2);
 const LEASE_TERM_MODULUS: u64 = 16;
 /// Failure reasons are truncated to this length.
 const MAX_REASON_BYTES: usize = 500;
-/// Maximum number of leases and delays that one tick expires, so that a mass expiry does not starve other work.
-const MAX_EXPIRIES_PER_TICK: usize = 1000;
 /// Estimated memory used by the state of one lane.
 const LANE_OVERHEAD_BYTES: usize = 500;
 const BLOCKED_ENTRY_BYTES: usize = 160;
@@ -643,128 +641,6 @@ impl Queue {
             return Admission::Blocked;
         }
         Admission::Ready((position, key, Some(content)))
-    }
-
-    /// Applies a worker's outcome for a lease. An expired lease is accepted until the event is leased again.
-    pub fn settle(
-        &mut self,
-        position: EventPosition,
-        lease_id: u64,
-        outcome: Outcome,
-        now: Now,
-    ) -> Result<(), LeaseLost> {
-        self.tick(now);
-        self.last_active = Some(now.instant);
-        let job = self.jobs.get(&position).filter(|job| job.lease_id == lease_id).ok_or(LeaseLost)?;
-        let (JobState::Leased { worker, .. } | JobState::Expired { worker }) = job.state else {
-            return Err(LeaseLost);
-        };
-        let tries = u32::from(job.tries);
-        match outcome {
-            Outcome::Done => self.finish(position),
-            Outcome::Extend(time) => {
-                let until = self.jobs.clock.to_tick(now.instant + time);
-                self.jobs.update(&position, |job, _| job.state = JobState::Leased { worker, until });
-            }
-            Outcome::Retry { delay, reason, untried } => {
-                let retry_delay = if untried { Duration::ZERO } else { self.settings.retry_backoff(tries) };
-                let is_last_try = !untried && tries >= self.settings.max_tries;
-                self.jobs.update(&position, |job, strings| {
-                    job.tries = job.tries.saturating_sub(u16::from(untried));
-                    if !reason.is_empty() {
-                        job.reason = strings.intern(truncate_reason(&reason));
-                    }
-                });
-                if is_last_try {
-                    self.mark_failed(position)
-                } else {
-                    self.schedule_retry(position, delay.unwrap_or(retry_delay), now)
-                }
-            }
-            Outcome::Reject(reason) => {
-                self.jobs
-                    .update(&position, |job, strings| job.reason = strings.intern(truncate_reason(&reason)));
-                self.mark_failed(position);
-            }
-        }
-        Ok(())
-    }
-
-    fn schedule_retry(&mut self, position: EventPosition, retry_delay: Duration, now: Now) {
-        if retry_delay.is_zero() {
-            self.jobs.update(&position, |job, _| job.state = JobState::Waiting);
-            self.enqueue(position);
-        } else {
-            let until = self.jobs.clock.to_tick(now.instant + retry_delay);
-            self.jobs.update(&position, |job, _| job.state = JobState::Delayed { until });
-        }
-    }
-
-    /// Expires up to `MAX_EXPIRIES_PER_TICK` leases and delays. Returns whether any expired.
-    pub fn tick(&mut self, now: Now) -> bool {
-        self.jobs.clock.update(now);
-        let (max_tries, mut has_expired) = (self.settings.max_tries, false);
-        for _ in 0..MAX_EXPIRIES_PER_TICK {
-            let Some(position) = self.jobs.next_due() else { break };
-            has_expired = true;
-            let was_shared = self.jobs.has_shared_worker(&position);
-            let was_last_try = self.jobs.update_in_memory(&position, |job, strings| {
-                let JobState::Leased { worker, .. } = job.state else {
-                    job.state = JobState::Waiting;
-                    return false;
-                };
-                let reason = format!("the lease of worker {} expired", worker_name(strings.get(worker)));
-                (job.state, job.reason) = (JobState::Expired { worker }, strings.intern(&reason));
-                u32::from(job.tries) >= max_tries
-            });
-            if was_last_try != Some(true) {
-                self.enqueue(position);
-            } else if was_shared && max_tries > 1 {
-                // Another job may have crashed the worker, so repeat this job's last try on a worker with no other
-                // jobs.
-                self.jobs.update(&position, |job, _| job.tries -= 1);
-                self.enqueue(position);
-            } else {
-                self.last_active = Some(now.instant);
-                self.mark_failed(position);
-            }
-        }
-        has_expired
-    }
-
-    /// Whether the event was handled or dead-lettered, or lies before the queue's start.
-    fn is_settled(&self, position: EventPosition) -> bool {
-        match self.lanes.get(&position.lane) {
-            Some(lane_state) => lane_state.progress.is_settled(position.offset),
-            None => position.offset < self.start.next(position.lane.origin, position.lane.partition),
-        }
-    }
-
-    /// Removes a job and marks its event as settled.
-    fn finish(&mut self, position: EventPosition) {
-        let Some(job) = self.jobs.remove(&position) else { return };
-        if job.is_redriven {
-            self.redriven_from.remove(&position);
-        } else {
-            self.update_lane(position.lane, |lane_state| lane_state.progress.settle(position.offset));
-        }
-        self.release_key(job.key, position);
-    }
-
-    /// Marks a job for dead-lettering and unblocks the next event with the same key.
-    fn mark_failed(&mut self, position: EventPosition) {
-        let key = self.jobs.update(&position, |job, _| {
-            job.state = JobState::Failed;
-            job.key
-        });
-        self.release_key(key.flatten(), position);
-    }
-
-    /// Removes an event from its key's queue, and makes the key's next event available.
-    fn release_key(&mut self, key: Option<KeyHash>, position: EventPosition) {
-        if let Some(next) = key.and_then(|key| self.key_order.remove(key, position)) {
-            self.enqueue(next);
-        }
     }
 
     /// Makes an event available for leasing.

@@ -1,0 +1,411 @@
+//! Tests how a node's shards recover from disk damage, such as flipped bits and lost writes.
+
+use super::{digest_of_lane, read_log, seeds};
+use crate::node::{
+    LOCAL_ORIGIN, MIRROR_SHARD, NodeProcess, STREAM, SimNode, build_publish, local_shard, origin_frames,
+    partition_in_shard, runtime,
+};
+use meridian_shard::{Ack, PublishError, Rejection};
+use meridian_storage::volume::file_name;
+use meridian_storage::{BLOCK_BYTES, FRAME_HEADER_BYTES, FrameLocation};
+use meridian_types::{Lane, Offset, Seq, ShardId};
+use rand::rngs::Xoshiro256PlusPlus as Rng;
+use rand::{RngExt, SeedableRng};
+
+/// A stopped node with two shards of twelve batches each. The batches were published alternately, each in its own write
+/// round (one write and fsync).
+struct DamageFixture {
+    node: SimNode,
+    acks: [Vec<Ack>; 2],
+    locations: [Vec<FrameLocation>; 2],
+    next_sequence: [i32; 2],
+}
+
+impl DamageFixture {
+    const BATCHES_PER_SHARD: usize = 12;
+
+    fn new(seed: u64, flush_index: bool) -> Self {
+        let mut fixture = Self {
+            node: SimNode::new(seed),
+            acks: [Vec::new(), Vec::new()],
+            locations: [Vec::new(), Vec::new()],
+            next_sequence: [0, 0],
+        };
+        let runtime = runtime();
+        let process = runtime.block_on(async {
+            let process = fixture.node.start().expect("the disk should work");
+            assert!(process.wait_ready().await);
+            for _ in 0..Self::BATCHES_PER_SHARD {
+                for shard_no in 0..2 {
+                    let ack = fixture.publish(&process, shard_no).await.expect("an acknowledgement");
+                    fixture.acks[shard_no].push(ack);
+                    let location = wait_for_location(&process, local_shard(shard_no as u16), ack.seq).await;
+                    fixture.locations[shard_no].push(location);
+                }
+            }
+            if flush_index {
+                process.host.flush_index().await;
+            }
+            process
+        });
+        drop(runtime);
+        // Shut down cleanly, so that the volume records that its last write was synced. Otherwise damage to that write
+        // would look like a torn write.
+        fixture.shut_down(process);
+        fixture
+    }
+
+    fn shut_down(&mut self, process: NodeProcess) {
+        self.node.shut_down(process);
+        self.node.disk.kill();
+    }
+
+    async fn publish(&mut self, process: &NodeProcess, shard_no: usize) -> Result<Ack, PublishError> {
+        let partition = partition_in_shard(shard_no as u16);
+        let shard = process.host.local_shard(STREAM, partition).expect("the local shard should be open");
+        let ack = shard.publish(build_publish(partition, self.next_sequence[shard_no], 2, 50)).await?;
+        self.next_sequence[shard_no] += 2;
+        Ok(ack)
+    }
+
+    /// Restarts the node and passes the new process to `check`.
+    fn reopen(mut self, check: impl AsyncFnOnce(&mut Self, &NodeProcess)) {
+        let runtime = runtime();
+        let process = runtime.block_on(async {
+            let process = self.node.start().expect("the disk should work");
+            assert!(process.wait_ready().await);
+            check(&mut self, &process).await;
+            process
+        });
+        drop(runtime);
+        self.node.kill(process);
+    }
+}
+
+async fn wait_for_location(process: &NodeProcess, shard: ShardId, seq: Seq) -> FrameLocation {
+    let mut watch = process.host.get(shard).expect("a shard").watch_progress();
+    watch.wait_for(|progress| progress.applied >= seq).await.expect("a task");
+    process.index.location(shard, seq).expect("an index").expect("a place")
+}
+
+fn lane(shard_no: usize) -> Lane {
+    Lane { stream: STREAM, partition: partition_in_shard(shard_no as u16), origin: LOCAL_ORIGIN }
+}
+
+#[test]
+fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
+    for seed in seeds(40) {
+        let mut rng = Rng::seed_from_u64(seed);
+        let index_flushed = rng.random_bool(0.5);
+        let fixture = DamageFixture::new(seed, index_flushed);
+        let damaged_shard = rng.random_range(0..2);
+        let healthy_shard = 1 - damaged_shard;
+        let index = rng.random_range(0..DamageFixture::BATCHES_PER_SHARD - 1);
+        let location = fixture.locations[damaged_shard][index];
+        let byte = rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(location.len));
+        assert!(fixture.node.disk.flip_bits(
+            &file_name(location.file_number),
+            location.byte_offset + byte,
+            1 << rng.random_range(0..8)
+        ));
+
+        fixture.reopen(async |fixture, process| {
+            let shard = process.host.get(local_shard(damaged_shard as u16)).expect("a shard");
+            let progress = shard.progress();
+            assert_eq!(
+                (progress.is_damaged, progress.is_ready),
+                (!index_flushed, index_flushed),
+                "seed {seed}"
+            );
+            assert_eq!(shard.quarantine_counts(), (u64::from(index_flushed), 0), "seed {seed}");
+            let response = fixture.publish(process, damaged_shard).await;
+            if index_flushed {
+                // The damaged frame was already applied, so the log end is known and appends continue.
+                let before_damage = fixture.acks[damaged_shard].last().expect("some").base_offset;
+                assert_eq!(
+                    response.expect("an acknowledgement").base_offset,
+                    before_damage.plus(2),
+                    "seed {seed}"
+                );
+            } else {
+                assert_eq!(response, Err(PublishError::Rejected(Rejection::Damaged)), "seed {seed}");
+            }
+            let ack =
+                fixture.publish(process, healthy_shard).await.unwrap_or_else(|e| panic!("seed {seed}: {e}"));
+            let before_damage = fixture.acks[healthy_shard].last().expect("some");
+            assert_eq!(
+                ack.base_offset,
+                before_damage.base_offset.plus(2),
+                "seed {seed}: the other shard continues"
+            );
+
+            let reader = process.host.reader();
+            wait_for_location(process, local_shard(healthy_shard as u16), ack.seq).await;
+            let digest = digest_of_lane(&reader, lane(healthy_shard)).expect("an index");
+            let events = 2 * DamageFixture::BATCHES_PER_SHARD as u64 + 2;
+            assert_eq!((digest.events, digest.damaged), (events, None), "seed {seed}");
+
+            let damaged_offset = fixture.acks[damaged_shard][index].base_offset;
+            let chain_hash = reader
+                .chain_hash_at(local_shard(damaged_shard as u16), fixture.acks[damaged_shard][index].seq)
+                .expect("the frame header should be intact");
+            assert_eq!(chain_hash.is_some(), index_flushed, "seed {seed}: what follows it can be mirrored");
+            let digest = digest_of_lane(&reader, lane(damaged_shard)).expect("an index");
+            let read_result = reader.lane_frames(lane(damaged_shard), damaged_offset, 1 << 20);
+            if index_flushed {
+                assert_eq!(digest.damaged.map(|(offset, _)| offset), Some(damaged_offset), "seed {seed}");
+                assert_eq!(digest.events, damaged_offset.0, "seed {seed}: the digest covers what is before");
+                assert!(read_result.is_err(), "seed {seed}: what is damaged is never served");
+                if damaged_offset > Offset::ZERO {
+                    let before_damage = reader
+                        .lane_frames(lane(damaged_shard), Offset::ZERO, 1 << 20)
+                        .expect("the first")
+                        .frames;
+                    let events: u64 = before_damage.iter().map(|frame| u64::from(frame.header.events)).sum();
+                    assert_eq!(events, damaged_offset.0, "seed {seed}: what is before it is");
+                }
+                let later_frames = reader
+                    .lane_frames(lane(damaged_shard), damaged_offset.plus(2), 1)
+                    .expect("the next")
+                    .frames;
+                assert_eq!(
+                    later_frames[0].header.base_offset,
+                    damaged_offset.plus(2),
+                    "seed {seed}: and what is after it"
+                );
+            } else {
+                // The index was empty, so only intact frames up to the volume's applied mark may be applied.
+                assert!(
+                    digest.events <= damaged_offset.0 && digest.damaged.is_none(),
+                    "seed {seed}: {}",
+                    digest.events
+                );
+                assert!(read_result.expect("an index").frames.is_empty(), "seed {seed}");
+            }
+        });
+    }
+}
+
+#[test]
+fn shard_rejects_publish_after_losing_last_write() {
+    for (seed, index_flushed) in [(1, false), (2, true), (3, false), (4, true)] {
+        let fixture = DamageFixture::new(seed, index_flushed);
+        // Zero the disk block with shard 0's last acknowledged frame. A later write of shard 1 stays intact.
+        let location = *fixture.locations[0].last().expect("some");
+        let round_start_byte = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
+        fixture.node.disk.zero(&file_name(location.file_number), round_start_byte, BLOCK_BYTES as u64);
+
+        fixture.reopen(async |fixture, process| {
+            assert!(process.recovery.has_hidden_entries, "seed {seed}: {:?}", process.recovery.damage);
+            let result = fixture.publish(process, 0).await;
+            assert_eq!(
+                result,
+                Err(PublishError::Rejected(Rejection::Damaged)),
+                "seed {seed}: its end is not known"
+            );
+            fixture.publish(process, 1).await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        });
+    }
+}
+
+#[test]
+fn recheck_releases_only_intact_frames_from_quarantine() {
+    for seed in 1..5 {
+        let fixture = DamageFixture::new(seed, true);
+        let index = seed as usize * 2;
+        let (damaged_seq, shard) = (fixture.acks[0][index].seq, local_shard(0));
+        let location = fixture.locations[0][index];
+        assert!(fixture.node.disk.flip_bits(
+            &file_name(location.file_number),
+            location.byte_offset + FRAME_HEADER_BYTES as u64,
+            1
+        ));
+        fixture.reopen(async |fixture, process| {
+            let reader = process.host.reader();
+            let last_seq = fixture.acks[0].last().expect("some").seq;
+            // Quarantine the whole log, as recovery does when a damaged region could have contained a truncation
+            // record.
+            reader.quarantine().add(shard, Seq(1)..=last_seq);
+            for seq in (1..=last_seq.0).map(Seq) {
+                let range =
+                    reader.damaged_range(shard, seq).expect("an index").expect("the frame should be applied");
+                assert_eq!(reader.recheck(&range), seq != damaged_seq, "seed {seed}: frame {seq}");
+            }
+            assert_eq!(reader.quarantine().first_damaged_per_shard(), [(shard, damaged_seq)], "seed {seed}");
+            assert_eq!(
+                reader.quarantine().damaged_and_repaired_counts(shard),
+                (1, 0),
+                "seed {seed}: nothing was stored again"
+            );
+        });
+    }
+}
+
+#[test]
+fn shards_stay_writable_after_losing_applied_write() {
+    for seed in 1..5 {
+        let mut fixture = DamageFixture::new(seed, true);
+        let lost_location = *fixture.locations[0].last().expect("some");
+        let rt = runtime();
+        let process = rt.block_on(async {
+            let process = fixture.node.start().expect("the disk should work");
+            assert!(process.wait_ready().await);
+            for shard_no in 0..2 {
+                let ack = fixture.publish(&process, shard_no).await.expect("an acknowledgement");
+                wait_for_location(&process, local_shard(shard_no as u16), ack.seq).await;
+            }
+            process.host.flush_index().await;
+            process
+        });
+        drop(rt);
+        fixture.shut_down(process);
+        // The zeroed write predates an epoch change, so it could have contained a truncation record. The shards stay
+        // writable anyway, because all frames were applied.
+        fixture.node.disk.zero(
+            &file_name(lost_location.file_number),
+            lost_location.byte_offset - lost_location.byte_offset % BLOCK_BYTES as u64,
+            BLOCK_BYTES as u64,
+        );
+
+        fixture.reopen(async |fixture, process| {
+            assert!(process.recovery.has_hidden_entries, "seed {seed}: {:?}", process.recovery.damage);
+            for shard_no in 0..2 {
+                fixture
+                    .publish(process, shard_no)
+                    .await
+                    .unwrap_or_else(|e| panic!("seed {seed}: shard {shard_no}: {e}"));
+            }
+            let shard = process.host.get(local_shard(0)).expect("a shard");
+            assert!(!shard.progress().is_damaged && shard.quarantine_counts().0 > 0, "seed {seed}");
+        });
+    }
+}
+
+#[test]
+fn rejects_publishes_when_damage_hides_whole_shard() {
+    let mut fixture = DamageFixture {
+        node: SimNode::new(7),
+        acks: [Vec::new(), Vec::new()],
+        locations: [Vec::new(), Vec::new()],
+        next_sequence: [0, 0],
+    };
+    let rt = runtime();
+    let process = rt.block_on(async {
+        let process = fixture.node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        fixture.publish(&process, 0).await.expect("an acknowledgement");
+        loop {
+            let ack = fixture.publish(&process, 1).await.expect("an acknowledgement");
+            if wait_for_location(&process, local_shard(1), ack.seq).await.file_number > 1 {
+                return process;
+            }
+        }
+    });
+    drop(rt);
+    fixture.shut_down(process);
+    // Zero the first volume file, which has all data of shard 0. Recovery detects the loss because a second file
+    // exists.
+    fixture.node.disk.zero(&file_name(1), BLOCK_BYTES as u64, u64::from(u32::MAX));
+
+    fixture.reopen(async |fixture, process| {
+        assert!(
+            process.recovery.has_hidden_entries && !process.recovery.shards.contains_key(&local_shard(0))
+        );
+        for shard_no in 0..2 {
+            let result = fixture.publish(process, shard_no).await;
+            assert_eq!(result, Err(PublishError::Rejected(Rejection::Damaged)), "shard {shard_no}");
+        }
+    });
+}
+
+#[test]
+fn mirror_refetches_lost_log_end() {
+    for zero_round in [true, false] {
+        let mut node = SimNode::new(9);
+        let frames = origin_frames(20);
+        let rt = runtime();
+        let (process, location) = rt.block_on(async {
+            let process = node.start().expect("the disk should work");
+            assert!(process.wait_ready().await);
+            let mirror = process.host.get_or_open(MIRROR_SHARD).expect("a copy");
+            mirror.watch_progress().wait_for(|progress| progress.is_ready).await.expect("a task");
+            for part in [&frames[..6], &frames[6..7], &frames[7..9]] {
+                assert!(
+                    mirror
+                        .mirror(
+                            mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch"),
+                            part.to_vec()
+                        )
+                        .await
+                );
+                let last_seq = part.last().expect("some").header.seq;
+                mirror
+                    .watch_progress()
+                    .wait_for(|progress| progress.applied >= last_seq)
+                    .await
+                    .expect("a task");
+            }
+            let location = process.index.location(MIRROR_SHARD, Seq(7)).expect("an index").expect("a place");
+            (process, location)
+        });
+        drop(rt);
+        node.shut_down(process);
+        node.disk.kill();
+        if zero_round {
+            let round_start_byte = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
+            node.disk.zero(&file_name(location.file_number), round_start_byte, BLOCK_BYTES as u64);
+        } else {
+            node.disk.flip_bits(
+                &file_name(location.file_number),
+                location.byte_offset + FRAME_HEADER_BYTES as u64 + 7,
+                1,
+            );
+        }
+
+        let rt = runtime();
+        let process = rt.block_on(async {
+            let process = node.start().expect("the disk should work");
+            assert!(process.recovery.has_hidden_entries == zero_round && !process.recovery.damage.is_empty());
+            let mirror = process.host.get(MIRROR_SHARD).expect("a copy");
+            mirror.watch_progress().wait_for(|progress| progress.is_ready).await.expect("a task");
+            // The mirror must refetch from frame 7 in a new leader epoch, so that refetched frames are not confused
+            // with the lost ones.
+            assert!(mirror.progress().appended == Seq(6), "{:?}", mirror.progress());
+            assert!(
+                !mirror.progress().is_damaged
+                    && mirror.progress().leader_epoch > Some(meridian_types::LeaderEpoch(1))
+            );
+            assert!(
+                mirror
+                    .mirror(
+                        mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch"),
+                        frames[6..].to_vec()
+                    )
+                    .await
+            );
+            mirror.watch_progress().wait_for(|progress| progress.applied == Seq(20)).await.expect("a task");
+            assert!(read_log(&process.host.reader(), MIRROR_SHARD).expect("frames") == frames);
+            process
+        });
+        drop(rt);
+        node.kill(process);
+        node.disk.kill();
+
+        let rt = runtime();
+        let process = rt.block_on(async {
+            let process = node.start().expect("the disk should work");
+            let recovered = &process.recovery.shards[&MIRROR_SHARD];
+            assert!(
+                recovered.doubt_from.is_none()
+                    && recovered.unsure_from.is_none()
+                    && recovered.missing_seqs.is_empty(),
+                "{recovered:?}"
+            );
+            let mirror = process.host.get(MIRROR_SHARD).expect("a copy");
+            assert!(!mirror.progress().is_damaged && mirror.progress().appended == Seq(20));
+            process
+        });
+        drop(rt);
+        node.kill(process);
+    }
+}

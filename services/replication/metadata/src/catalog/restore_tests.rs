@@ -1,0 +1,182 @@
+//! Tests of the command that restores a region and starts its next incarnation.
+
+use super::*;
+
+fn restore_change(incarnation: u16, voters: &[u32], lost: &[u32], recovered: usize) -> Change {
+    let ids = |nodes: &[u32]| nodes.iter().map(|&id| NodeId(id)).collect::<Vec<_>>();
+    let origin = Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
+    Change::RestoreRegion(RestoreRegion {
+        region: RegionId(1),
+        incarnation: Incarnation(incarnation),
+        voters: ids(voters),
+        lost_nodes: ids(lost),
+        past_incarnations: vec![PastIncarnation {
+            origin,
+            remote_seqs: vec![Seq(7); recovered],
+            ..PastIncarnation::default()
+        }],
+    })
+}
+
+/// Returns a catalog whose region 1 has founders 1, 3 and 4, and nodes 5 and 6 to replace two lost disks.
+fn catalog_with_replacements() -> Catalog {
+    let nodes = vec![node_row(1, 1, 0xD1), node_row(3, 1, 0xD3), node_row(4, 1, 0xD4), node_row(2, 2, 0xD2)];
+    let mut catalog = Catalog::default();
+    let genesis = Genesis { nodes, ..genesis() };
+    catalog.apply(command_at(1, Change::Genesis(genesis))).unwrap();
+    for (id, disk) in [(5, 0xD5), (6, 0xD6)] {
+        catalog.apply(command_at(2, Change::RegisterNode(node_row(id, 1, disk)))).unwrap();
+    }
+    catalog
+}
+
+#[test]
+fn restore_starts_next_incarnation() {
+    let mut catalog = catalog_with_replacements();
+    let restored = catalog.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
+    let row = Arc::clone(catalog.region(RegionId(1)).unwrap());
+    assert_eq!(restored, Outcome::RegionRestored(Arc::clone(&row)));
+    assert_eq!(
+        (row.incarnation, row.shard_count, row.past_incarnations[0].remote_seqs.len()),
+        (Incarnation(2), 16, 16)
+    );
+    assert_eq!(row.founders, [NodeId(1), NodeId(5), NodeId(6)]);
+    assert_eq!(row.origins().map(|origin| origin.incarnation.0).collect::<Vec<_>>(), [1, 2]);
+    for lost in [3, 4] {
+        assert!(catalog.is_removed(NodeId(lost)) && catalog.node(NodeId(lost)).is_none());
+    }
+    let reused_disk = catalog.apply(command_at(4, Change::RegisterNode(node_row(9, 1, 0xD3))));
+    assert_eq!(error_code(reused_disk), CatalogErrorCode::NodeRemoved, "given up for ever");
+    let bytes = catalog.snapshot();
+    assert_eq!(Catalog::restore(&bytes).unwrap(), catalog, "and all of it is in a snapshot");
+}
+
+#[test]
+fn rejects_repeated_or_unneeded_restore() {
+    let catalog = catalog_with_replacements();
+    let rejected = |change: Change| error_code(catalog.clone().apply(command_at(3, change)));
+    assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[3], 16)), CatalogErrorCode::RegionHealthy);
+    assert_eq!(rejected(restore_change(1, &[], &[3, 4], 16)), CatalogErrorCode::RegionHealthy);
+    assert_eq!(rejected(restore_change(2, &[1, 3, 4], &[3, 4], 16)), CatalogErrorCode::VersionConflict);
+    assert_eq!(
+        rejected(restore_change(1, &[1, 3, 4], &[3, 2], 16)),
+        CatalogErrorCode::NodeNotFound,
+        "of another region"
+    );
+    assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[3, 4], 3)), CatalogErrorCode::Malformed);
+    assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[1, 3, 4, 5, 6], 16)), CatalogErrorCode::LastNode);
+    let mut restored = catalog.clone();
+    restored.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
+    let after_first_restore = restored.clone();
+    assert_eq!(
+        error_code(restored.apply(command_at(4, restore_change(1, &[1, 3, 4], &[3, 4], 16)))),
+        CatalogErrorCode::VersionConflict
+    );
+    assert_eq!(restored, after_first_restore, "a refusal changes nothing");
+}
+
+#[test]
+fn records_surviving_data_per_incarnation() {
+    let mut catalog = catalog_with_replacements();
+    let us = |incarnation: u16| Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
+    let past_incarnation = |origin: Origin, remote_seq: u64, node_seqs: &[(u32, u64)]| PastIncarnation {
+        origin,
+        remote_seqs: vec![Seq(remote_seq); 16],
+        node_seqs: node_seqs.iter().map(|(node, seq)| (NodeId(*node), vec![Seq(*seq); 16])).collect(),
+    };
+    let restore_region =
+        |catalog: &mut Catalog, incarnation: u16, lost: &[u32], past_incarnations: Vec<PastIncarnation>| {
+            let Change::RestoreRegion(restore) = restore_change(incarnation, lost, lost, 16) else {
+                unreachable!()
+            };
+            let command =
+                command_at(9, Change::RestoreRegion(RestoreRegion { past_incarnations, ..restore }));
+            let wire = meridian_wire::v1::CatalogCommand::from(&command);
+            assert_eq!(Command::try_from(wire).unwrap(), command);
+            catalog.apply(command).map(|_| catalog.region(RegionId(1)).unwrap().clone())
+        };
+    let shard = |origin: Origin| ShardId { origin, no: ShardNo(3) };
+    let first_node_seqs = [(1, 6), (4, 9), (5, 0)];
+    let row =
+        restore_region(&mut catalog, 1, &[3, 4], vec![past_incarnation(us(1), 5, &first_node_seqs)]).unwrap();
+    assert_eq!(row.recovery_targets(shard(us(2))), [(shard(us(1)), Seq(6))]);
+    assert_eq!(row.recovery_targets(shard(us(1))), [], "what is over waits for nothing");
+    let holders = BTreeMap::from([(NodeId(1), Seq(6))]);
+    assert_eq!(
+        row.past_shard_holders().get(&shard(us(1))),
+        Some(&holders),
+        "not who is lost, nor who has nothing"
+    );
+    assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
+
+    let mut restored_twice = catalog.clone();
+    let row =
+        restore_region(&mut restored_twice, 2, &[5], vec![past_incarnation(us(2), 4, &[(1, 3), (6, 4)])])
+            .unwrap();
+    assert_eq!(row.recovery_targets(shard(us(3))), [(shard(us(1)), Seq(6)), (shard(us(2)), Seq(4))]);
+    let unreported = vec![past_incarnation(us(1), 5, &[]), past_incarnation(us(2), 4, &[])];
+    let row = restore_region(&mut catalog.clone(), 2, &[5], unreported).unwrap();
+    assert_eq!(
+        row.recovery_targets(shard(us(3)))[0].1,
+        Seq(6),
+        "node 1 omitted the shard from this report, but still stores it"
+    );
+    restored_twice.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
+    let row = restored_twice.region(RegionId(1)).unwrap();
+    let remaining = [(shard(us(1)), Seq(5)), (shard(us(2)), Seq(4))];
+    assert_eq!(
+        row.recovery_targets(shard(us(3))),
+        remaining,
+        "what a removed node alone held is waited for no more"
+    );
+    assert_eq!((row.past_shard_holders().get(&shard(us(1))), row.past_shard_holders().len()), (None, 16));
+    let mut restored_twice = catalog.clone();
+    let row = restore_region(
+        &mut restored_twice,
+        2,
+        &[1],
+        vec![past_incarnation(us(1), 7, &[(6, 7)]), past_incarnation(us(2), 4, &[])],
+    )
+    .unwrap();
+    assert_eq!(
+        row.recovery_targets(shard(us(3))),
+        [(shard(us(1)), Seq(7)), (shard(us(2)), Seq(4))],
+        "less is left by now"
+    );
+    assert_eq!(row.past_shard_holders().get(&shard(us(1))), Some(&BTreeMap::from([(NodeId(6), Seq(7))])));
+    for invalid in [us(3), Origin { region: RegionId(2), ..us(1) }, Origin { region: RegionId(9), ..us(1) }] {
+        let rejected = restore_region(&mut catalog.clone(), 2, &[5], vec![past_incarnation(invalid, 4, &[])]);
+        assert_eq!(rejected.unwrap_err().code, CatalogErrorCode::Malformed, "{invalid} is not over");
+    }
+}
+
+#[test]
+fn decodes_legacy_restore() {
+    let wire = meridian_wire::v1::CatalogRestoreRegion {
+        region: 1,
+        incarnation: 1,
+        voters: vec![1, 3, 4],
+        lost: vec![3, 4],
+        recovered: vec![7; 16],
+        past: vec![],
+    };
+    let change = Some(meridian_wire::v1::catalog_command::Change::RestoreRegion(wire));
+    let command = meridian_wire::v1::CatalogCommand { request_id: vec![1; 16].into(), at_ms: 1, change };
+    let command = Command::try_from(command).unwrap();
+    assert_eq!(command.change, restore_change(1, &[1, 3, 4], &[3, 4], 16));
+    let region = meridian_wire::v1::CatalogRegion {
+        id: 1,
+        name: "us".into(),
+        incarnation: 2,
+        shards: 16,
+        founders: vec![1],
+        recovered: vec![7; 16],
+        past: vec![],
+    };
+    let mut catalog = catalog_with_replacements();
+    catalog.apply(command).unwrap();
+    assert_eq!(
+        RegionRow::try_from(region).unwrap().past_incarnations,
+        catalog.region(RegionId(1)).unwrap().past_incarnations
+    );
+}

@@ -294,8 +294,14 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "prost"],
     },
     LayerRule {
+        name: "meridian-fake",
+        may_import: &["meridian-types", "meridian-batch", "meridian-wire"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "nix"],
+    },
+    LayerRule {
         name: "meridian-sdk",
         may_import: &[
+            "meridian-fake",
             "meridian-types",
             "meridian-files",
             "meridian-tls",

@@ -31,6 +31,7 @@ pub const PURE_CORES: &[&str] = &[
     "services/replication/mirror/src/origin_probe",
     "services/replication/mirror/src/connections",
     "services/replication/mirror/src/link",
+    "services/replication/mirror/src/link_receive",
     "services/replication/mirror/src/search",
     "services/replication/mirror/src/stall",
     "services/replication/metadata/src/members",

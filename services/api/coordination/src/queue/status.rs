@@ -102,7 +102,7 @@ impl Queue {
         if let Some(loss) = self.loss(position) {
             let reason = match loss {
                 Loss::Certain => {
-                    "the event was removed by retention, a trim or a skipped transaction before a worker \
+                    "retention, a trim or a skipped transaction removed the event before a worker \
                      processed it"
                 }
                 Loss::Possible => {

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use super::support::FakeServer;
-use super::{RunningCommand, meridian_command, exit_code, run_against, stdout_json};
+use super::{RunningCommand, exit_code, meridian_command, run_against, stdout_json};
 
 #[test]
 fn skips_prompt_without_terminal_but_honours_piped_no() {

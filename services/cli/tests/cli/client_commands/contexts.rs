@@ -4,14 +4,15 @@ use std::process::Output;
 
 use tempfile::TempDir;
 
-use super::{meridian_command, exit_code, stderr, stdout};
+use super::{exit_code, meridian_command, stderr, stdout};
 
 #[test]
 fn list_and_show_follow_effective_context() {
     let home = TempDir::new().unwrap();
     let run = |line: &str, env_var: Option<(&str, &str)>| -> Output {
         let args: Vec<&str> = line.split(' ').collect();
-        let output = meridian_command(&args).env("XDG_CONFIG_HOME", home.path()).envs(env_var).output().unwrap();
+        let output =
+            meridian_command(&args).env("XDG_CONFIG_HOME", home.path()).envs(env_var).output().unwrap();
         assert_eq!(exit_code(&output), 0, "{line}: {}", stderr(&output));
         output
     };

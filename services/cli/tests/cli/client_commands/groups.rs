@@ -6,8 +6,8 @@ use tempfile::TempDir;
 
 use super::support::FakeServer;
 use super::{
-    RunningCommand, meridian_command, exit_code, path_str, run_against, stderr, stdout, stdout_json, wait_until,
-    write_file,
+    RunningCommand, exit_code, meridian_command, path_str, run_against, stderr, stdout, stdout_json,
+    wait_until, write_file,
 };
 
 /// Starts a server with a three-event stream, and a group that assigns the only partition to its member.
@@ -21,7 +21,7 @@ fn start_server() -> FakeServer {
 }
 
 fn committed_offset(server: &FakeServer) -> u64 {
-    server.committed("g", 0)
+    server.committed_offset_sum("g", 0)
 }
 
 #[test]

@@ -112,5 +112,9 @@ fn check_warns_about_older_node_without_failing() {
     server.control.lock().placement.is_old_version = true;
     let old_node_output = run_against(&server, &["check", "--skip", "development,quorum"]);
     assert_eq!(exit_code(&old_node_output), 0, "{}{}", stdout(&old_node_output), stderr(&old_node_output));
-    assert!(stdout(&old_node_output).starts_with("WARNING  node 1: runs version 0.1.0"), "{}", stdout(&old_node_output));
+    assert!(
+        stdout(&old_node_output).starts_with("WARNING  node 1: runs version 0.1.0"),
+        "{}",
+        stdout(&old_node_output)
+    );
 }

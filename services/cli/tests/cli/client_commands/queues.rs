@@ -7,7 +7,7 @@ use meridian_wire::v1::settlement::Outcome;
 use tempfile::TempDir;
 
 use super::support::FakeServer;
-use super::{RunningCommand, meridian_command, exit_code, path_str, stderr, wait_until};
+use super::{RunningCommand, exit_code, meridian_command, path_str, stderr, wait_until};
 
 const LEASE_DURATION: Duration = Duration::from_secs(60);
 
@@ -57,7 +57,7 @@ fn reports_command_outcomes_even_after_ctrl_c() {
         ("bad", Outcome::Reject("exit status: 65".into())),
         ("slow", Outcome::Done(true)),
     ] {
-        assert_eq!(server.outcome(value), Some(outcome), "{value}");
+        assert_eq!(server.last_settlement(value), Some(outcome), "{value}");
     }
 }
 
@@ -70,7 +70,7 @@ fn worker_stops_at_limit() {
         ["queue", "work", "s", "q", "--concurrency", "2", "--limit", "5", "--endpoint", endpoint.as_str()];
     let output = meridian_command(&[&args[..], &["--", "true"]].concat()).output().unwrap();
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
-    let outcomes = server.outcomes();
+    let outcomes = server.settlement_outcomes();
     let completed_outcomes = outcomes.iter().filter(|outcome| **outcome == Outcome::Done(true));
     assert_eq!(completed_outcomes.count(), 5, "{outcomes:?}");
 }
@@ -84,5 +84,5 @@ fn missing_handler_program_leases_no_events() {
     let output = meridian_command(&args).output().unwrap();
     assert_eq!(exit_code(&output), 2, "{}", stderr(&output));
     assert!(stderr(&output).contains("command not found: no-such-command"), "{}", stderr(&output));
-    assert!(server.outcomes().is_empty(), "none was taken");
+    assert!(server.settlement_outcomes().is_empty(), "none was taken");
 }

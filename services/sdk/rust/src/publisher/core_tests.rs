@@ -1,14 +1,14 @@
 //! Step-by-step tests of the publisher's state machine. The randomised tests are in `seeds`.
 
-#[path = "core_failover.rs"]
+#[path = "core_failover_tests.rs"]
 mod failover;
-#[path = "core_recreated.rs"]
+#[path = "core_recreated_tests.rs"]
 mod recreated;
-#[path = "core_repartition.rs"]
+#[path = "core_repartition_tests.rs"]
 mod repartition;
-#[path = "core_seeds.rs"]
+#[path = "core_seeds_tests.rs"]
 mod seeds;
-#[path = "core_server.rs"]
+#[path = "core_server_tests.rs"]
 mod server;
 
 use std::time::{Duration, Instant};

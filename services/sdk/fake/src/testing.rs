@@ -1,4 +1,4 @@
-//! Hidden methods with which Meridian's own tests serve a fake bus over TCP, inject faults and inspect its state.
+//! Methods with which Meridian's own tests serve a fake bus over TCP, inject faults and inspect its state.
 //!
 //! They are not a stable API. Streams are named within the default tenant.
 
@@ -15,13 +15,12 @@ use meridian_wire::{ApiError, v1};
 
 use super::hooks::Hooks;
 use super::serve::FakeService;
-use super::{FakeBus, stream_ref};
+use super::{InMemoryServer, stream_ref};
 
 /// The stored batches of each lane of a stream.
 type BatchesByLane = BTreeMap<(Partition, Origin), Vec<v1::Batch>>;
 
-#[doc(hidden)]
-impl FakeBus {
+impl InMemoryServer {
     /// Returns the gRPC services of the bus.
     pub fn service(&self) -> impl EventService + StreamService + GroupService + QueueService + use<> {
         FakeService(Arc::clone(&self.region))

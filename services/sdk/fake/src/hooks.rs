@@ -14,7 +14,7 @@ pub struct Hooks {
     pub mutes_heartbeats: bool,
     /// Responds to every settlement with `LEASE_LOST`.
     pub loses_leases: bool,
-    /// The partitions of every group member. Change it with `FakeBus::reassign`.
+    /// The partitions of every group member. Change it with `InMemoryServer::reassign`.
     pub assignment: Vec<v1::AssignedPartition>,
     /// The heartbeats received, oldest first.
     pub heartbeats: Vec<v1::HeartbeatRequest>,

@@ -140,7 +140,7 @@ impl Stream {
     }
 
     /// Resolves a start position to a cursor.
-    pub(super) fn start_cursor(&self, from: &StartFrom) -> Result<Cursor, ApiError> {
+    pub(crate) fn start_cursor(&self, from: &StartFrom) -> Result<Cursor, ApiError> {
         match from {
             StartFrom::Start => Ok(Cursor::start(self.id())),
             StartFrom::End => Ok(self.end_cursor()),

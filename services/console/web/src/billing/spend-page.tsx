@@ -31,7 +31,8 @@ type Filters = Record<'month' | 'organisation', string>;
 
 /** Distinguishes a label key from a dimension with the same name. */
 const LABEL_PREFIX = 'label:';
-const nameOf = (by: string) => (by.startsWith(LABEL_PREFIX) ? `${by.slice(LABEL_PREFIX.length)} (label)` : by);
+const nameOf = (by: string) =>
+  by.startsWith(LABEL_PREFIX) ? `${by.slice(LABEL_PREFIX.length)} (label)` : by;
 
 /** Shows a month's costs and their breakdown. */
 export function SpendPage() {

@@ -3,18 +3,19 @@
 use clap::Args;
 use meridian_sdk::v1::StreamSettings;
 use meridian_terminal::human;
+use meridian_types::limits::BATCH_BYTES;
 use meridian_types::settings::{CleanupPolicy, MaxMessageBytes, Setting};
 
 /// The event size limit and the cleanup policy.
 #[derive(Debug, Args)]
 pub struct TopicSettings {
-    /// Allow events up to this size, such as 5MiB, instead of 1 MiB. At most about 8 MiB. Also limits the batches of
-    /// Kafka producers.
-    #[arg(long, value_name = "SIZE", value_parser = human::parse_bytes)]
+    /// Raise the event size limit from 1 MiB to this size, such as 5MiB. At most 8MiB. The size also limits the batches
+    /// of Kafka producers; a size below 1 MiB affects only them.
+    #[arg(long, value_name = "SIZE", value_parser = parse_message_bytes)]
     max_message_bytes: Option<u64>,
     /// Kafka's cleanup policy: `delete`, `compact` or `compact,delete`. With `compact`, Kafka producers must set a key.
-    /// Events are never compacted.
-    #[arg(long, value_name = "POLICY")]
+    /// Events are never compacted, and the stream's retention applies with every policy.
+    #[arg(long, value_name = "POLICY", value_parser = parse_cleanup_policy)]
     cleanup_policy: Option<CleanupPolicy>,
 }
 
@@ -27,5 +28,32 @@ impl TopicSettings {
         if let Some(policy) = self.cleanup_policy {
             policy.set(&mut settings.labels);
         }
+    }
+}
+
+fn parse_message_bytes(text: &str) -> Result<u64, String> {
+    match human::parse_bytes(text)? {
+        0 => Err(format!(
+            "expected at least 1 byte; to reset the limit, pass --remove-label {}",
+            MaxMessageBytes::LABEL
+        )),
+        bytes if bytes > BATCH_BYTES as u64 => Err("expected at most 8MiB".to_owned()),
+        bytes => Ok(bytes),
+    }
+}
+
+fn parse_cleanup_policy(text: &str) -> Result<CleanupPolicy, &'static str> {
+    text.parse().map_err(|_| "expected `delete`, `compact` or `compact,delete`")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_sizes_that_cannot_take_effect() {
+        assert_eq!(parse_message_bytes("8MiB"), Ok(BATCH_BYTES as u64));
+        assert!(parse_message_bytes("9MiB").unwrap_err().contains("at most 8MiB"));
+        assert!(parse_message_bytes("0").is_err());
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use meridian_sdk::Event;
-use meridian_types::limits::{EVENT_BYTES, LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
+use meridian_types::limits::{EVENT_BYTES, LARGE_EVENT_BYTES};
 use meridian_types::there_are;
 
 use super::values::{SplitResult, SyntaxError, Value, ValueSplitter};
@@ -291,8 +291,8 @@ fn too_large_message(limit: usize) -> String {
         return message;
     }
     format!(
-        "{message}; raise the limit, up to {LARGE_EVENT_BYTES}, with `meridian stream update STREAM --label \
-         {MESSAGE_BYTES_LABEL}=BYTES` (read docs/get-started/guarantees.md#large-events first)"
+        "{message}; raise the limit, up to {LARGE_EVENT_BYTES}, with `meridian stream update STREAM \
+         --max-message-bytes SIZE` (read docs/get-started/guarantees.md#large-events first)"
     )
 }
 
@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn suggests_label_if_limit_can_be_raised() {
-        assert!(too_large_message(EVENT_BYTES).contains("--label kafka.max.message.bytes="));
+        assert!(too_large_message(EVENT_BYTES).contains("--max-message-bytes SIZE"));
         assert!(!too_large_message(LARGE_EVENT_BYTES).contains("--label"));
     }
 

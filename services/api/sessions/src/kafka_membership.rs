@@ -17,13 +17,13 @@ use super::session::ProtocolSession;
 const MEMBERSHIP_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ProtocolSession {
-    /// Whether every node supports storing Kafka group members. The cluster's feature level need not be raised first,
-    /// because release 0.2.0 ignores the stored members and so a downgrade stays possible.
+    /// Whether Kafka group members are stored. That waits for the feature level, because a downgrade to 0.2.0 would leave
+    /// outdated members behind. A group never raises the level itself, so running one does not prevent a downgrade.
     pub fn can_store_membership(&self) -> bool {
-        self.0.groups.catalog().state().nodes().all(|node| node.supports(FeatureLevel::V0_3))
+        self.0.groups.catalog().state().has_level(FeatureLevel::V0_3)
     }
 
-    /// Reads or replaces the stored members of a Kafka group of the client's tenant. Does nothing while a node runs 0.2.0.
+    /// Reads or replaces the stored members of a Kafka group of the client's tenant. Does nothing below level 13.
     ///
     /// # Errors
     /// VERSION_CONFLICT if the expected version was replaced; NOT_LEADER or NOT_READY if the shard is unavailable.

@@ -289,6 +289,8 @@ func TestGroupMemberIsFenced(t *testing.T) {
 				if err := older.consumer.Close(t.Context()); err != nil {
 					t.Error(err)
 				}
+				// The older member can be fenced before the newer one has processed its assignment.
+				synctest.Wait()
 				if held := newer.consumer.Partitions(); len(held) != 1 {
 					t.Errorf("the newer one holds %v", held)
 				}

@@ -45,6 +45,11 @@ var exclusions = map[string]string{
 	"ClusterService.SetReplication":   "It applies to the connected region, and depends on that region's nodes: `meridian region replication`.",
 	"ClusterService.RestoreRegion":    "An operator must accept the data loss: `meridian region restore`.",
 
+	"QueueService.PutShareGroupSettings":  "Kafka's admin clients call it. The queue resource has the same settings.",
+	"QueueService.ListShareGroupSettings": "Kafka's admin clients and backups call it.",
+	"StreamSettings.max_message_bytes":    "It is stored as the label `kafka.max.message.bytes`, which `labels` manages.",
+	"StreamSettings.cleanup_policy":       "It is stored as the label `kafka.cleanup.policy`, which `labels` manages.",
+
 	"BillingService.StartMetering":     "The first organisation does it, and it cannot be undone. For another window: `meridian billing start`.",
 	"BillingService.GetMetering":       "It changes with each window: `meridian billing status`.",
 	"BillingService.GetUsage":          "Live data: `meridian usage`.",

@@ -38,7 +38,8 @@ struct SetArgs {
     /// Name to print on invoices. Default: the organisation's name.
     #[arg(long, value_name = "TEXT")]
     display_name: Option<String>,
-    /// Add a tenant whose usage is billed to the organisation. Comma-separated or repeated.
+    /// Add a tenant to the organisation. The organisation pays for the tenant's usage. To add several tenants, separate
+    /// them with commas or repeat the option.
     #[arg(long, value_name = "TENANT", value_delimiter = ',')]
     tenant: Vec<String>,
     /// Add an owner: user:NAME@example.com or service:NAME. Owners can see usage, costs and invoices, and set budgets.
@@ -127,7 +128,7 @@ pub struct Describe {
 pub struct Delete {
     /// Name of the organisation.
     organisation: String,
-    /// Delete the organisation even if it has unbilled cost.
+    /// Delete the organisation even if some of its usage has not been invoiced yet.
     #[arg(long)]
     force: bool,
     #[command(flatten)]

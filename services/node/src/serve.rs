@@ -200,7 +200,7 @@ async fn run_components(
         _ => Ok(()),
     };
     if let Err(error) = marker_result {
-        tracing::warn!(%error, "cannot write the file that prevents this node from restarting");
+        tracing::warn!(%error, "failed to write the marker file that blocks a restart; do not restart this node");
     }
     outcome
 }

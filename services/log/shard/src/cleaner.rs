@@ -236,7 +236,7 @@ impl Cleaner {
                 Ok(start) => start,
                 // Skip a damaged lane. A later pass trims it once it is repaired.
                 Err(ReadError::Volume(error)) => {
-                    tracing::debug!(%lane, %error, "cannot trim a lane until it is repaired");
+                    tracing::debug!(%lane, %error, "skipped retention for a damaged lane until it is repaired");
                     continue;
                 }
                 Err(ReadError::Index(error)) => return Err(error.into()),

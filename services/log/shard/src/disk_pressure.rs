@@ -187,8 +187,8 @@ impl DiskPressure {
         if self.cannot_free_enough && !was_stuck {
             tracing::warn!(
                 missing = target_bytes - bytes,
-                "the disk is nearly full, and no more events can be deleted early. Each remaining event \
-                 either has no retention limit or is not yet mirrored to other regions"
+                "the disk is nearly full, and no more events can be deleted early. The remaining events \
+                 have unlimited retention or are not mirrored yet"
             );
         }
         Ok(early_drops)

@@ -246,7 +246,7 @@ impl ShardHost {
             }
             let effects = frame_effects(&frame, location);
             if let Err(violation) = replica.replay(&frame) {
-                tracing::error!(%shard, %seq, %violation, "a frame does not follow the previous frame");
+                tracing::error!(%shard, %seq, %violation, "the shard's log is broken: a stored frame does not follow the previous frame");
                 plan.mark_broken_at(seq);
                 break;
             }
@@ -298,7 +298,7 @@ impl ShardHost {
 
     /// Truncates the unapplied frames of a past incarnation before any reader can see them.
     fn discard_from(&self, shard: ShardId, from: Seq) {
-        tracing::warn!(%shard, %from, "the shard's incarnation has ended: discarding local frames above the applied mark");
+        tracing::warn!(%shard, %from, "discarding this shard's unapplied frames, because its region was restored");
         let entries = vec![Entry::Truncation { shard, from }];
         self.shared.writer.submit(Submission { shard, entries, on_flushed: Box::new(|_| {}) });
     }

@@ -168,7 +168,7 @@ pub struct Ack {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// This replica is not the leader, or has not yet applied the first frame of its epoch. A retry finds the leader.
-    #[error("the shard currently has no leader on this node; try again")]
+    #[error("this node is not the shard's active leader; try again")]
     NotLeader,
     /// The producer has already written with a newer epoch.
     #[error("producer epoch {received} is fenced by epoch {current}; initialise a new producer")]
@@ -180,8 +180,7 @@ pub enum Rejection {
     },
     /// The producer is unknown, but the batch is not its first.
     #[error(
-        "this producer's state has expired, so a retry cannot be distinguished from a new batch; \
-         initialise a new producer"
+        "this producer's state has expired, so duplicates cannot be detected; initialise a new producer"
     )]
     ProducerExpired,
     /// The sequence is neither the next one nor that of a recent batch.
@@ -194,7 +193,8 @@ pub enum Rejection {
     },
     /// The batch is not stored in this partition, and its keys may now map to another one.
     #[error(
-        "the stream now has {partitions} partitions, but the batch was partitioned for fewer; nothing was stored"
+        "the batch was not stored: the stream now has {partitions} partitions, and the producer used an \
+         older partition count"
     )]
     PartitionsChanged {
         /// The stream's current partition count.
@@ -211,7 +211,8 @@ pub enum Rejection {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplicationError {
     /// The frame does not continue this replica's hash chain, so the logs have diverged.
-    #[error("frame {seq} does not follow this replica's frame {last}: the hash chains differ")]
+    #[error("the replica has diverged from its leader: frame {seq} does not follow local frame {last} (the hash \
+     chains differ)")]
     ChainMismatch {
         /// The seq of the received frame.
         seq: Seq,
@@ -227,7 +228,7 @@ pub enum ReplicationError {
         reason: &'static str,
     },
     /// The shard's leader lacks a frame that this replica knows is committed, so the logs have diverged.
-    #[error("the leader does not have frame {seq}, which is committed")]
+    #[error("the leader is missing committed frame {seq}")]
     LeaderMissingFrame {
         /// The committed frame.
         seq: Seq,

@@ -48,7 +48,7 @@ impl OpenPlan {
             None if has_hidden_damage => {
                 plan.add_doubt(
                     Seq::ZERO.next(),
-                    "the volume is damaged: all of this shard's data may be in the damaged part",
+                    "the volume is damaged, and this shard may have lost all of its data on this node",
                 );
             }
             None => {}
@@ -84,18 +84,18 @@ impl OpenPlan {
             }
             self.add_doubt(
                 applied.next(),
-                "the end of the shard's log is lost: the index lists frames that are not in the volume",
+                "the end of the shard's log is lost: some indexed frames are missing from the disk",
             );
         }
         if let Some(from) = recovered.unsure_from {
             // The damage may hide acknowledged frames, so appending here could fork the log.
             let from = from.max(applied.next());
-            self.add_doubt(from, "the volume is damaged: frames of this shard may be in the damaged part");
+            self.add_doubt(from, "the volume is damaged, and this shard may have lost frames on this node");
         }
         if recovered.promise_hidden {
             self.promise_maybe_lost = true;
             self.damage_reason.get_or_insert(
-                "the volume is damaged: this replica's election vote may be in the damaged part",
+                "the volume is damaged, and this replica may have lost its leader election vote",
             );
         }
         if let Some(from) = recovered.doubt_from {
@@ -121,7 +121,7 @@ impl OpenPlan {
     pub fn mark_broken_at(&mut self, seq: Seq) {
         self.add_doubt(
             seq,
-            "the shard's log in the volume is broken at this frame: later frames are quarantined",
+            "the shard's log is damaged at this frame, so later frames are quarantined",
         );
     }
 

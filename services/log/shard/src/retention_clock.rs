@@ -48,7 +48,7 @@ impl RetentionClock {
                 tracing::warn!(
                     clock = system_time.0,
                     known = known.0,
-                    "the clock jumped forward: for one day, retention uses elapsed time instead of the clock"
+                    "the system clock jumped forward; retention ignores the jump for one day"
                 );
             }
             let distrusted_for =

@@ -531,7 +531,7 @@ impl TaskState {
                 }
             }
             Effect::Fault(fault) => {
-                tracing::error!(shard = %self.task.shard, %fault, "this replica is faulted and accepts no more appends");
+                tracing::error!(shard = %self.task.shard, %fault, "this replica has failed and accepts no more writes");
                 self.fault = Some(fault);
             }
         }
@@ -572,7 +572,7 @@ impl TaskState {
         let (sync_tx, shard) = (self.sync_tx.clone(), self.task.shard);
         match from {
             Some(from) => {
-                tracing::warn!(%shard, %from, "frames from this point on may be lost: this replica is in doubt until it has caught up");
+                tracing::warn!(%shard, %from, "this replica may have lost the end of its log; it is marked as in doubt until it catches up");
             }
             None => tracing::info!(%shard, "this replica has caught up and is no longer in doubt"),
         }
@@ -652,7 +652,7 @@ impl TaskState {
             return count;
         };
         if frames.iter().any(|frame| !frame.is_flushed) {
-            self.fail_fatally(format!("frames up to {through} would be applied before they are flushed"));
+            self.fail_fatally(format!("internal error: tried to apply frames up to {through} before they were flushed to disk"));
             return count;
         }
         // Only the leader emits traces, so that each batch is traced once.

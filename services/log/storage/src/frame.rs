@@ -106,7 +106,7 @@ pub enum FrameError {
         need: usize,
     },
     /// The input has extra bytes after the frame.
-    #[error("{0} bytes follow the frame")]
+    #[error("found {0} unexpected bytes after the frame")]
     Trailing(usize),
     /// Header CRC mismatch: the bytes are corrupt, or no frame starts here.
     #[error("the frame's header fails its CRC")]

@@ -71,7 +71,7 @@ pub struct RoundHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RoundError {
     /// The bytes are free space, corrupt, or from another generation.
-    #[error("no round starts here")]
+    #[error("no valid write header at this position")]
     NotARound,
     /// Written by a newer version of Meridian.
     #[error("round version {0} is not supported by this release: upgrade the node")]

@@ -352,7 +352,7 @@ impl NodeConfig {
         if placement.dead_after.get() < placement.heartbeat.get() * 2 {
             return Err(self.setting_error(
                 "placement.dead_after",
-                format!("{} is less than two heartbeats ({})", placement.dead_after, placement.heartbeat),
+                format!("{} is too short; the minimum is twice placement.heartbeat ({})", placement.dead_after, placement.heartbeat),
             ));
         }
         if placement.grace < placement.dead_after {
@@ -386,7 +386,7 @@ impl NodeConfig {
         if election_min.get() < heartbeat.get() * 2 {
             return invalid(
                 "election_min",
-                format!("{election_min} is less than two heartbeats ({heartbeat})"),
+                format!("{election_min} is too short; the minimum is twice the heartbeat interval ({heartbeat})"),
             );
         }
         if election_max <= election_min {

@@ -181,8 +181,8 @@ impl ClientServers {
                 gateway.set_readable();
                 kafka_ready.cancel();
                 tracing::warn!(
-                    "this node is serving reads from local data and rejecting publishes, because some \
-                     shards have no reachable leader or are still catching up"
+                    "this node is read-only for now: some shards have no reachable leader or are still \
+                     catching up. Reads use local data, and publishes are rejected"
                 );
                 ready.await;
             }

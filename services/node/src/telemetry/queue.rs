@@ -76,8 +76,7 @@ impl StepReceiver {
             {
                 tracing::warn!(
                     batches,
-                    "some sampled events were not traced, because batches arrive faster than this node \
-                     can scan them"
+                    "tracing skipped some sampled events, because batches are arriving too fast"
                 );
             }
         }

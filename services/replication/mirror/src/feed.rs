@@ -272,9 +272,9 @@ impl Feed {
         if mirror_end > mark.seq {
             // Only the origin's leader knows that no node can have more frames. Any other source is merely behind.
             let (reason, problem) = if mark.is_origin_leader {
-                (RejectReason::OriginShorter, "the origin has fewer committed frames than its mirror")
+                (RejectReason::OriginShorter, "the origin region has fewer committed frames than its mirror")
             } else {
-                (RejectReason::Behind, "this source is behind")
+                (RejectReason::Behind, "the source node is behind the mirror")
             };
             return reject(
                 reason,
@@ -322,9 +322,9 @@ impl Feed {
             }
             Ok(Some(_)) => (
                 RejectReason::ChainDiffers,
-                format!("the mirror and its source differ at or before frame {mirror_end}"),
+                format!("the mirror and its source have different data at or before frame {mirror_end}"),
             ),
-            Ok(None) => (RejectReason::Behind, format!("this source is missing frame {mirror_end}")),
+            Ok(None) => (RejectReason::Behind, format!("the source node is missing frame {mirror_end}")),
             Err(damage) => (RejectReason::Damaged, damage),
         };
         self.fetches.remove(&shard);
@@ -360,7 +360,7 @@ impl Feed {
             }
             Ok(_) => {
                 self.fetches.remove(&shard);
-                let message = format!("frame {expected_seq} is not at its indexed location");
+                let message = format!("cannot read frame {expected_seq}: the index points to different data");
                 effects.push(FeedEffect::Reject {
                     shard,
                     reason: RejectReason::Damaged,

@@ -115,7 +115,7 @@ impl LinkCore {
                 mirrored.fetch_state = FetchState::Paused(Timestamp(now.0 + self.config.retry_delay_ms));
             }
             Some(reason) => {
-                tracing::error!(%shard, reason = reason.name(), %last, message, "the link is faulted for this shard: mirroring has stopped");
+                tracing::error!(%shard, reason = reason.name(), %last, message, "mirroring has stopped for this shard because of a fault");
                 let seq = mirrored.state.appended_seq;
                 self.faults.insert(shard, ShardFault { shard, seq, reason, message });
                 // A damaged source gets repaired and can be retried, but diverged histories never converge.

@@ -226,7 +226,7 @@ pub fn mirror_state(shard: ShardId, progress: &Progress, is_past_incarnation: bo
         shard,
         seq: progress.applied.next(),
         reason: FaultReason::CopyDamaged,
-        message: "cannot repair this node's damaged mirror: the repair needs data from a leader, and no leader is known".into(),
+        message: "cannot repair this node's damaged mirror: the shard has no known leader to fetch the data from".into(),
     });
     MirrorState {
         appended_seq: progress.appended,

@@ -120,7 +120,7 @@ impl Repairer {
         let (range, is_intact) = read.ok_or_else(|| format!("frame {seq} is not in the index"))?;
         let (first, last) = (range.first_seq, range.last_seq);
         if is_intact {
-            tracing::debug!(%shard, %first, %last, "frames that recovery could not verify are intact");
+            tracing::debug!(%shard, %first, %last, "checked frames that were unverified at startup; they are intact");
             return Ok(last.next());
         }
         let mut reason = "there is no other copy".to_owned();

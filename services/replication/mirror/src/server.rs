@@ -93,7 +93,7 @@ impl v1::peer_service_server::PeerService for PeerServer {
         let Some(In::Hello(hello)) = first_request else {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
-                "the first message on a link must be a Hello",
+                "the first message on a replication link must be a Hello",
             )
             .into());
         };

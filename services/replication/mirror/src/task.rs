@@ -131,7 +131,7 @@ impl LinkTask {
                     main_dial = None;
                     match dial_result {
                         Ok(session) => {
-                            tracing::info!(region = %self.context.region, node = %session.source.node, through = %session.source.region, "the link is connected");
+                            tracing::info!(region = %self.context.region, node = %session.source.node, through = %session.source.region, "connected to the remote region for mirroring");
                             if !self.context.sources.is_direct(&session.source) {
                                 origin_dial = Some(self.connect_directly());
                             }
@@ -142,7 +142,7 @@ impl LinkTask {
                             // Skip the first failure, which is common at startup. Log the second and every tenth after
                             // it, so that a long outage does not flood the log.
                             if self.context.sources.consecutive_failures() % 10 == 1 {
-                                tracing::warn!(region = %self.context.region, reason, "the link failed to connect; retrying");
+                                tracing::warn!(region = %self.context.region, reason, "failed to connect to the remote region for mirroring; retrying");
                             }
                             self.context.sources.record_failure();
                             main_dial = Some(self.connect_next());
@@ -153,7 +153,8 @@ impl LinkTask {
                     origin_dial = None;
                     match dial_result {
                         Ok(session) => {
-                            tracing::info!(region = %self.context.region, node = %session.source.node, "the origin is reachable again: no longer using a relay");
+                            tracing::info!(region = %self.context.region, node = %session.source.node, "the origin region is reachable again; mirroring from it directly instead of \
+                             through another region");
                             self.leave_relay(&mut effects);
                             renewal_dial = self.schedule_renewal(&session.source);
                             self.on_connected(ConnectionId::Main, session, &mut effects);
@@ -165,7 +166,7 @@ impl LinkTask {
                     let source = self.senders.get(&ConnectionId::Main).map(|outbound| outbound.source.clone());
                     renewal_dial = source.and_then(|source| self.schedule_renewal(&source));
                     if let Ok(session) = dial_result {
-                        tracing::debug!(region = %self.context.region, "replaced an old connection of the link with a new one");
+                        tracing::debug!(region = %self.context.region, "renewed the connection to the remote region");
                         self.close(ConnectionId::Main);
                         let disconnect = ConnectionsInput::Lost(ConnectionId::Main);
                         self.context.connections.step(disconnect, clock.now(), &mut effects);
@@ -177,11 +178,11 @@ impl LinkTask {
                         self.pending_dials.remove(&node);
                         match result {
                             Ok(session) => {
-                                tracing::info!(region = %self.context.region, %node, "added a connection to the link");
+                                tracing::info!(region = %self.context.region, %node, "opened an extra connection to the remote region");
                                 self.on_connected(ConnectionId::Extra(node), session, &mut effects);
                             }
                             Err(reason) => {
-                                tracing::debug!(region = %self.context.region, %node, reason, "an additional connection of the link failed to connect");
+                                tracing::debug!(region = %self.context.region, %node, reason, "failed to open an extra connection to the remote region");
                                 self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Extra(node)), clock.now(), &mut effects);
                             }
                         }
@@ -200,7 +201,7 @@ impl LinkTask {
                         (_, None) => {}
                         (ConnectionId::Main, reason) => disconnect = reason,
                         (ConnectionId::Extra(node), Some(reason)) => {
-                            tracing::info!(region = %self.context.region, %node, reason, "lost one of the link's connections");
+                            tracing::info!(region = %self.context.region, %node, reason, "lost an extra connection to the remote region");
                             self.close(id);
                             self.context.connections.step(ConnectionsInput::Lost(id), clock.now(), &mut effects);
                         }
@@ -211,7 +212,7 @@ impl LinkTask {
                 disconnect = Some(reason);
             }
             if let Some(reason) = disconnect {
-                tracing::warn!(region = %self.context.region, reason, "the link is lost; reconnecting");
+                tracing::warn!(region = %self.context.region, reason, "lost the mirroring connection to the remote region; reconnecting");
                 self.close(ConnectionId::Main);
                 let now = clock.now();
                 let mut effects = Vec::new();
@@ -454,7 +455,7 @@ impl LinkTask {
                 LinkEffect::Reconnect => {
                     // Do not return yet, because the effects for the other connections must still be executed.
                     disconnect_reason =
-                        Some("the link made no progress although events are waiting".to_owned());
+                        Some("mirroring stalled while events were waiting".to_owned());
                     continue;
                 }
                 LinkEffect::Fetch { shard, from_seq, chain_before } => Out::Fetch(v1::FetchShard {

@@ -118,7 +118,7 @@ impl RegionAgent {
         } else if self.driver.is_none() {
             match self.region.0.placement.barrier(BARRIER_TIMEOUT).await {
                 Ok(()) => {
-                    tracing::info!("this node is now the region's placement driver");
+                    tracing::info!("this node now manages the region's shard placement and leader elections");
                     // Process the queued heartbeats first, or their senders would look dead.
                     while let Ok(event) = self.events.try_recv() {
                         self.on_event(event);
@@ -129,7 +129,7 @@ impl RegionAgent {
                     self.driver =
                         Some(DriverRunner::new(region, self.desired_shards.clone(), last_heartbeats, now));
                 }
-                Err(error) => tracing::debug!(%error, "the placement group is not ready for its driver yet"),
+                Err(error) => tracing::debug!(%error, "cannot start managing shard placement: the placement Raft group is not ready yet"),
             }
         }
     }

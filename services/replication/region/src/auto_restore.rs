@@ -69,8 +69,8 @@ pub async fn run_auto_restore(
         if let Err(reason) = result
             && reason != last_logged_reason
         {
-            tracing::warn!(%region, reason, "retrying the automatic restore that follows a disk replacement; until it succeeds, the \
-             region or some of its shards have no leader");
+            tracing::warn!(%region, reason, "cannot restore the region automatically after a disk replacement; retrying. Until then, \
+             some or all of its shards have no leader");
             last_logged_reason = reason;
         }
     }
@@ -99,7 +99,7 @@ async fn try_restore_region(
     let restore = required_restore(&state, region, &statuses);
     let restore =
         restore.ok_or("a majority of the region's voters still have their disks; start those nodes")?;
-    tracing::warn!("a majority of the region's disks was replaced");
+    tracing::warn!("most of the region's voting nodes have new disks; restoring the region automatically");
     execute_restore(restore, &non_members, catalog, clock).await
 }
 
@@ -122,7 +122,7 @@ async fn try_restore_shards(
     let Some(restore) = required_shard_restore(&state, region, &placement.state(), lost_nodes) else {
         return Ok(());
     };
-    tracing::warn!(nodes = listed(&restore.voters), "a majority of a shard's disks was replaced");
+    tracing::warn!(nodes = listed(&restore.voters), "most of a shard's replicas have new disks; restoring the region automatically");
     execute_restore(restore, &BTreeSet::new(), catalog, clock).await
 }
 

@@ -94,9 +94,9 @@ pub enum BootstrapError {
     Removed(NodeId),
     /// This node's cluster was bootstrapped while an earlier one with the same UUID still existed.
     #[error(
-        "split brain: node {0} belongs to an earlier cluster with the same UUID, so this node stops \
-         serving. Events that this node acknowledged are not in the earlier cluster; see \"A founder \
-         lost its disk\" in docs/operate/nodes.md"
+        "split brain: node {0} belongs to an earlier cluster with the same UUID. This node stops \
+         serving, and its acknowledged events are missing from the earlier cluster. See \"A founder lost \
+         its disk\" in docs/operate/nodes.md"
     )]
     Superseded(NodeId),
     /// The round trip to a peer is too long for leader election.
@@ -471,7 +471,7 @@ pub async fn report_feature_level(local: NodeId, catalog: CatalogHandle, clock: 
         match catalog.propose(command, Duration::from_secs(10)).await {
             Ok(Ok(_)) => return,
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the catalog refused to record the feature level that this node supports");
+                tracing::warn!(%error, "failed to record this node's supported feature level in the catalog");
                 return;
             }
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,

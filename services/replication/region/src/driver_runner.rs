@@ -117,7 +117,7 @@ async fn propose(region: Region, changes: Vec<PlacementChange>) {
         match region.0.placement.propose_bytes(command, PROPOSE_TIMEOUT).await {
             Ok(reply) => log_elected(changes, &reply),
             Err(error) => {
-                tracing::warn!(%error, "a placement proposal failed; the driver will retry");
+                tracing::warn!(%error, "failed to update shard placement; will retry");
                 succeeded = false;
                 break;
             }

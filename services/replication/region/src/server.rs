@@ -232,7 +232,7 @@ fn decode_publish(publish: v1::ForwardPublish) -> Result<Publish, ()> {
 
 fn record_durable_mark(region: &Region, durable: v1::RegionDurable) -> Result<(), DecodeError> {
     let name = RegionName::new(durable.region).map_err(|error| DecodeError(error.to_string()))?;
-    let mark = durable.mark.ok_or_else(|| DecodeError("the peer message has no mark".to_owned()))?;
+    let mark = durable.mark.ok_or_else(|| DecodeError("the peer message has no replication position".to_owned()))?;
     let shard = convert::shard_from_wire(mark.shard.as_ref())?;
     let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
     let totals = ShardTotals { events: mark.events, bytes: mark.bytes };

@@ -234,8 +234,7 @@ impl Findings {
             let advice = if is_read_at_startup {
                 "Replace the disk if this happens again"
             } else {
-                "The node does not read this data at startup, because the data is already indexed. The \
-                 node repairs the damage when the data is next read"
+                "The damage does not affect startup. The node repairs it when the data is next read"
             };
             self.add_with_advice(Verdict::Problem, format!("damaged: {damage}"), advice, DAMAGE_MANUAL_LINK);
         }
@@ -294,8 +293,7 @@ impl Findings {
                 let reason = open_plan.damage_reason.unwrap_or_default();
                 let message =
                     format!("shard {shard} may be missing frames from {first_missing_seq} onwards: {reason}");
-                let advice = "The node can start. It asks other replicas which frames were acknowledged, and only \
-                 then can it lead these shards";
+                let advice = "The node can start. It must check these shards against other replicas before it can lead them";
                 self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
             }
         }
@@ -304,7 +302,8 @@ impl Findings {
         {
             let message = format!("shard {shard}: {}", open_plan.damage_reason.unwrap_or_default());
             let advice =
-                "The node can start. Before voting on these shards, it consults the region's placement group";
+                "The node can start. It checks with the region's placement group before it votes in \
+                 these shards' leader elections";
             self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
     }

@@ -74,7 +74,8 @@ impl DiskNames {
         match origins.find(|candidate| self.format_origin(*candidate) == origin) {
             Some(origin) => Ok(ShardId { origin, no: number }),
             None if self.regions.is_empty() => Err(Failure::input(format!(
-                "cannot resolve region {origin:?} from this disk; use the form that logs use, such as r1.1/{number}"
+                "cannot find the id of region {origin:?} on this disk; specify the shard as the logs do, \
+                 such as r1.1/{number}"
             ))),
             None => {
                 let names: Vec<&str> = self.regions.values().map(|(name, _)| name.as_str()).collect();

@@ -89,20 +89,20 @@ impl Log {
             return out_of_order("it belongs to another shard");
         }
         if header.seq != last_point.seq.next() {
-            return invariants::reject_seq_gap(out_of_order("its seq is not the next one"));
+            return invariants::reject_seq_gap(out_of_order("its sequence number is not the next one"));
         }
         if !frame.follows(last_point.chain_hash) {
             return Err(ReplicationError::ChainMismatch { seq: header.seq, last: last_point.seq });
         }
         if header.log_epoch < last_point.epoch {
-            return out_of_order("its log epoch decreases");
+            return out_of_order("its log epoch is lower than the previous frame's");
         }
         if header.log_epoch == LogEpoch(u32::MAX) {
             // Reject the maximum epoch, because no later leader could follow it.
             return out_of_order("its log epoch is the maximum value");
         }
         if header.hlc <= hlc {
-            return out_of_order("its hlc does not increase");
+            return out_of_order("its timestamp (HLC) is not later than the previous frame's");
         }
         if header.kind == FrameKind::Events {
             if header.base_offset != self.next_offset((header.stream, header.partition)) {

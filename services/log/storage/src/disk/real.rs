@@ -234,8 +234,8 @@ impl DirectWriter {
         match self.file.write_all_at(bytes, byte_offset) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 self.is_unsupported.store(true, Ordering::Relaxed);
-                tracing::warn!(%error, "this file system does not support direct I/O with {BLOCK_BYTES}-byte blocks; using buffered \
-                 I/O, which costs more");
+                tracing::warn!(%error, "this file system does not support direct I/O with {BLOCK_BYTES}-byte blocks; using less \
+                 efficient buffered I/O");
                 None
             }
             other => Some(other),

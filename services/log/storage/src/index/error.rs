@@ -34,7 +34,8 @@ pub enum IndexError {
         supported: u32,
     },
     /// A frame is not the next one in its shard.
-    #[error("shard {shard} must be applied from {expected}, not from {got}: replay from the applied mark")]
+    #[error("cannot index shard {shard}: expected frame {expected}, but got frame {got}; replay from the last \
+     applied frame")]
     OutOfOrder {
         shard: ShardId,
         /// The seq after the applied mark or the previous frame.
@@ -44,12 +45,13 @@ pub enum IndexError {
     },
     /// A frame's chain hash does not follow from the previous frame's.
     #[error(
-        "frame {seq} of shard {shard} does not follow the previously applied frame: the replica must be fenced"
+        "cannot index frame {seq} of shard {shard}: it does not follow the previous frame, so the \
+         replica must be fenced"
     )]
     ChainMismatch { shard: ShardId, seq: Seq },
     /// The frames to apply include one from another shard.
     #[error(
-        "found a frame of shard {got} (seq {seq}) in a run of shard {shard}: a run must contain only one shard"
+        "cannot index frame {seq}: it belongs to shard {got}, not to shard {shard}"
     )]
     WrongShard {
         /// The shard whose frames are being applied.
@@ -60,8 +62,8 @@ pub enum IndexError {
     },
     /// A batch does not start at its lane's end offset.
     #[error(
-        "lane {lane} ends at {end}, but frame {seq} starts at {got}: the log is inconsistent, and the \
-         replica must be fenced"
+        "the log is inconsistent: lane {lane} ends at offset {end}, but frame {seq} starts at offset \
+         {got}. The replica must be fenced"
     )]
     LaneGap {
         lane: Lane,
@@ -73,7 +75,8 @@ pub enum IndexError {
     },
     /// A lane appears in a second shard of its origin.
     #[error(
-        "lane {lane} belongs to shard {home}, but frame {seq} puts it in shard {got}: the replica must be fenced"
+        "cannot index frame {seq} of shard {got}: its lane {lane} belongs to shard {home}, so the \
+         replica must be fenced"
     )]
     LaneShardMismatch {
         lane: Lane,
@@ -85,7 +88,7 @@ pub enum IndexError {
     },
     /// A relocated frame is not applied, or differs from the applied frame.
     #[error(
-        "cannot update the location of frame {seq} of shard {shard}: the frame differs from the applied frame"
+        "cannot update the location of frame {seq} of shard {shard}: the frame does not match the index"
     )]
     NotApplied { shard: ShardId, seq: Seq },
     /// An `Events` frame has no events, or would overflow the offset range.

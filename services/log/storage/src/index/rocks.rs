@@ -108,7 +108,7 @@ impl RocksKeyValue {
             *compaction_enabled = has_room;
             tracing::info!(
                 held_back = !has_room,
-                "paused or resumed index compactions, which need free disk space"
+                "index compaction was paused (held_back=true) or resumed because free disk space changed"
             );
         }
     }

@@ -66,7 +66,7 @@ pub enum WriteError {
     },
     /// A frame does not follow the last one of its shard, which is a bug in the caller. Nothing was written.
     #[error(
-        "shard {shard}: got frame {found} after {last}; a frame must follow the previous frame or a truncation"
+        "shard {shard} rejected frame {found}: it is out of order, because the previous frame is {last}"
     )]
     OutOfOrder {
         shard: ShardId,
@@ -87,13 +87,13 @@ pub enum ReadError {
     #[error("the frame at {location:?} is damaged: {source}")]
     Damaged { location: FrameLocation, source: FrameError },
     /// The location is in an unknown file or beyond the synced data.
-    #[error("{0:?} is outside the volume")]
+    #[error("cannot read the frame at {0:?}: the location is outside the volume")]
     OutOfBounds(FrameLocation),
     /// The file was released. The index has the new locations of its live frames.
-    #[error("{0:?} was in a file that has been released")]
+    #[error("cannot read the frame at {0:?}: its file was released to reclaim space")]
     Released(FrameLocation),
     /// The location holds a different frame, so the index is wrong.
-    #[error("{location:?} holds frame {found_shard}:{found_seq}, not {shard}:{seq}")]
+    #[error("expected frame {shard}:{seq} at {location:?}, but found frame {found_shard}:{found_seq}")]
     WrongFrame {
         location: FrameLocation,
         /// The requested shard.

@@ -141,9 +141,9 @@ impl Catalog {
         }
         if self.deletions().any(|deletion| deletion.stream.tenant == id) {
             return reject(
-                "has a deleted stream that is still retained. Either the stream received events after \
-                 its deletion, or the deletion has not reached every node. Check `meridian stream list \
-                 --deleted`, then try again",
+                "has a deleted stream that is still retained; check `meridian stream list --deleted`, \
+                 then try again. A deleted stream is retained until all nodes have applied the deletion, \
+                 or if events arrived after it",
             );
         }
         self.tenants.remove_mut(&id);

@@ -49,8 +49,8 @@ fn check_audit_event_limits(event: &Bytes, pending_count: usize) -> Result<(), C
     }
     if pending_count >= MAX_PENDING_AUDIT_EVENTS {
         let message = format!(
-            "{MAX_PENDING_AUDIT_EVENTS} audit events are already pending, and no region is available to publish them; \
-             bring a region back online, then try again"
+            "cannot record the audit event: {MAX_PENDING_AUDIT_EVENTS} audit events are already pending, \
+             and no region is available to store them; bring a region back online, then try again"
         );
         return Err(reject(Code::AuditFull, message));
     }

@@ -129,7 +129,8 @@ impl Billing {
         if is_billed && existing.card.currency != *currency {
             let message = format!(
                 "cannot change the currency of rate card {name} to {currency}: organisations that use \
-                 this rate card were already billed in {}; create another rate card",
+                     it were already billed in \
+                 {}; create another rate card",
                 existing.card.currency
             );
             return Err(reject(Code::MonthSealed, message));

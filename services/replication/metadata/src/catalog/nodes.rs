@@ -127,7 +127,8 @@ impl Catalog {
             }
             _ => {
                 let message = format!(
-                    "cannot replace node {replaced_node}: it is not another node in the same region; see `meridian node list`"
+                    "cannot replace node {replaced_node}: --replaces must name another node in the same \
+                     region; see `meridian node list`"
                 );
                 return Err(reject(Code::NodeNotFound, message));
             }

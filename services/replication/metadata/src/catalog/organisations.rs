@@ -157,9 +157,8 @@ impl Billing {
         };
         if !existing.currency.is_empty() && existing.currency != card.currency {
             let message = format!(
-                "organisation {name} was billed in {}, but rate card {rate_card} is in {}. The currency \
-                 cannot change, because late usage is billed in the old currency; create another \
-                 organisation for the new currency",
+                "organisation {name} was billed in {}, but rate card {rate_card} is in {}. An \
+                 organisation's currency cannot change; create another organisation for the new currency",
                 existing.currency, card.currency
             );
             return Err(reject(Code::MonthSealed, message));

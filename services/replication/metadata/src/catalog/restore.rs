@@ -108,8 +108,8 @@ impl Catalog {
                 || !past.node_seqs.values().all(covers_all_shards)
             {
                 return Err(malformed(format!(
-                    "cannot record the end of incarnation {incarnation} of region {}: the incarnation \
-                     must have ended, and the request must give an end position for each of its {} shards",
+                    "cannot record the end of incarnation {incarnation} of region {}: expected a past \
+                     incarnation and an end position for each of the {} shards",
                     row.name, row.shard_count
                 )));
             }
@@ -176,9 +176,9 @@ impl Catalog {
             return Err(reject(
                 Code::RegionHealthy,
                 format!(
-                    "region {} does not need a restore: it still has {surviving_voters} of {} voters, which is a \
-                     majority. Start the remaining nodes, or replace the lost nodes one at a time. \
-                     Voters are counted for the region or for one shard",
+                    "region {} does not need a restore: it still has {surviving_voters} of {} voters, \
+                     which is a majority. Start the remaining nodes, or replace the lost nodes one at a \
+                     time. (The count is for the whole region or for one of its shards.)",
                     region.name,
                     voters.len()
                 ),

@@ -124,7 +124,8 @@ impl<M: StateMachine> Peers<M> {
         let generation = header.generation.max(1);
         if generation != u32::from(self.generation) {
             return reject(format!(
-                "this node runs generation {} of the group {}, but the message is for generation {generation}",
+                "this node runs generation {} of the {} Raft group, but the message is for generation \
+                 {generation}",
                 self.generation,
                 M::GROUP
             ));

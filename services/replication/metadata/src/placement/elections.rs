@@ -104,8 +104,8 @@ impl Placement {
             return Err(reject(
                 Code::StaleEpoch,
                 format!(
-                    "the leader of epoch {epoch} cannot confirm the replica set of shard {shard}: the \
-                     current epoch is {}",
+                    "cannot confirm the replica set of shard {shard}: the request is from leader epoch \
+                     {epoch}, but the current epoch is {}",
                     row.latest_epoch
                 ),
             ));

@@ -39,8 +39,7 @@ impl Placement {
             return Err(reject(
                 Code::Busy,
                 format!(
-                    "the previous replica change of shard {shard} is still in progress; wait until the \
-                     shard's leader has committed that change"
+                    "the previous replica change of shard {shard} is still in progress; wait until it completes"
                 ),
             ));
         }
@@ -73,7 +72,8 @@ impl Placement {
         }
         if row.latest_epoch.0 == u32::MAX || row.version.0 == u32::MAX {
             return Err(malformed(format!(
-                "shard {shard} has no epochs left; restore the region to start a new incarnation"
+                "shard {shard} has reached the maximum leader epoch; restore the region to start a new \
+                 incarnation"
             )));
         }
         let row = self.shard_mut(shard)?;

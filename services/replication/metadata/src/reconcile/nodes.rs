@@ -84,9 +84,9 @@ pub fn check_removal(
     Err(PlacementError::new(
         PlacementErrorCode::InUse,
         format!(
-            "node {node} still stores {} from before the region was restored. Keep the node running, \
-             drain it, and wait until this data is placed on other nodes. If the node is lost, replace \
-             it, or remove it after it has been down for placement.grace",
+            "node {node} still stores {} from before the region was restored. Drain the node, and keep \
+             it running until this data has moved. If the node is lost, replace it, or wait for \
+             placement.grace to pass and then remove it",
             counted(unplaced_count, "shard")
         ),
     ))

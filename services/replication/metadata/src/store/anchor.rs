@@ -124,7 +124,7 @@ impl Anchor {
             if state.generation % 2 != slot as u64 {
                 return Err(StoreError::damaged(
                     path,
-                    format!("slot {slot} contains a write that belongs in the other slot"),
+                    format!("the record in slot {slot} belongs in the other slot"),
                 ));
             }
         }
@@ -133,7 +133,7 @@ impl Anchor {
             return Err(StoreError::damaged(
                 path,
                 format!(
-                    "its slots contain writes {} and {}: a write was lost",
+                    "a write was lost (the file contains writes {} and {}, which are not consecutive)",
                     even_slot.generation, odd_slot.generation
                 ),
             ));
@@ -193,7 +193,7 @@ fn encode_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
     if SLOT_HEADER_BYTES + body.len() > SECTOR_BYTES {
         return Err(StoreError::Io {
             path: path.to_owned(),
-            source: std::io::Error::other("the anchor does not fit in a sector"),
+            source: std::io::Error::other("the Raft state is larger than one disk sector"),
         });
     }
     let mut slot = vec![0; SLOT_BYTES];

@@ -162,7 +162,7 @@ impl GroupFiles {
             {
                 return Err(StoreError::damaged(
                     &path,
-                    format!("entry {} is followed by {}", previous.log_id.index, entry.log_id.index),
+                    format!("log entry {} is followed by entry {}, so entries are missing", previous.log_id.index, entry.log_id.index),
                 ));
             }
             entries.push(entry);

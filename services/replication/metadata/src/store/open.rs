@@ -229,7 +229,7 @@ fn replay_log<M: StateMachine>(
     };
     if last_purged_id > snapshot_id {
         return Err(damaged(format!(
-            "it starts after {last_purged_id:?}, but the snapshot ends at {snapshot_id:?}"
+            "the log starts after entry {last_purged_id:?}, but the snapshot ends at entry {snapshot_id:?}"
         )));
     }
 
@@ -254,7 +254,7 @@ fn replay_log<M: StateMachine>(
         if id.index != entry_count(last_log_id.as_ref())
             || last_log_id.is_some_and(|last_log_id| last_log_id.leader_id > id.leader_id)
         {
-            return Err(damaged(format!("{id} follows {last_log_id:?}: entries are missing")));
+            return Err(damaged(format!("entries are missing between entry {last_log_id:?} and entry {id}")));
         }
         for anchored_id in [anchored_last_id, committed].into_iter().flatten() {
             if anchored_id.index == id.index && anchored_id != id {
@@ -269,12 +269,12 @@ fn replay_log<M: StateMachine>(
     }
     if entry_count(last_log_id.as_ref()) < entry_count(anchored_last_id.as_ref()) {
         return Err(damaged(format!(
-            "it ends at {last_log_id:?}, but {anchored_last_id:?} was acknowledged"
+            "the log ends at entry {last_log_id:?}, but entry {anchored_last_id:?} was acknowledged"
         )));
     }
     if entry_count(last_applied_id.as_ref()) < entry_count(committed.as_ref()) {
         return Err(damaged(format!(
-            "it can be replayed only up to {last_applied_id:?}, but {committed:?} was committed"
+            "the log can be replayed only up to entry {last_applied_id:?}, but entry {committed:?} was committed"
         )));
     }
     Ok(RecoveredState {

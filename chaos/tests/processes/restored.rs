@@ -71,7 +71,7 @@ fn replace_nodes(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<Strin
         let add =
             |replaced_id: &str| cluster.run_with_config(&["node", "add", "--replaces", replaced_id], name);
         let _ = add(&survivor_id).failed_with(&["its disk is not lost"]);
-        let _ = add("99").failed_with(&["cannot replace node 99: it is not another node"]);
+        let _ = add("99").failed_with(&["cannot replace node 99: --replaces must name another node"]);
         let _ = add(&old_node).ok();
         let _ = add(&old_node).ok();
         cluster.launch(name);

@@ -34,7 +34,7 @@ fn link_metric(cluster: &TestCluster, node: &str, name: &str) -> u64 {
 /// Returns how often a node's links were lost, according to its log, and how often they stalled.
 fn link_interruptions(cluster: &TestCluster, node: &str) -> (usize, u64) {
     let log = std::fs::read_to_string(cluster.node_dir(node).join("log")).expect("a node has a log");
-    (log.matches("the link is lost").count(), link_metric(cluster, node, "stalls"))
+    (log.matches("lost the mirroring connection").count(), link_metric(cluster, node, "stalls"))
 }
 
 /// Returns the highest end offset of each lane in a region, with its digest. Queries every node, because none has all

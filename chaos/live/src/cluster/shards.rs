@@ -14,7 +14,7 @@ use crate::error::{ChaosError, Context as _};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Message that a node logs when it becomes the placement driver.
-const DRIVER_LOG_MESSAGE: &str = "is now the region's placement driver";
+const DRIVER_LOG_MESSAGE: &str = "now manages the region's shard placement";
 
 /// The state of a region's home shards, as reported by each node.
 #[derive(Clone, Debug, Default)]

@@ -20,7 +20,7 @@ const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
 const FREQUENT_RETENTION_SETTINGS: &[(&str, &str)] = &[("retention_check_every", "200ms")];
 const RETENTION_WAIT: Duration = Duration::from_millis(1500);
 /// Message that a node logs when a retention check finds that its clock has jumped.
-const CLOCK_JUMP_LOG: &str = "the clock jumped forward";
+const CLOCK_JUMP_LOG: &str = "the system clock jumped forward";
 /// Timeout for each wait in these scenarios, long enough for a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 

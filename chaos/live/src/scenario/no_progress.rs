@@ -72,7 +72,7 @@ fn stall_stats(harness: &Harness, eu_node: usize) -> StallStats {
     StallStats {
         stalled_ms: metric("meridian_link_stalled_ms"),
         stall_count: metric("meridian_link_stalls"),
-        lost_links: harness.cluster.node(eu_node).log().matches("the link is lost").count(),
+        lost_links: harness.cluster.node(eu_node).log().matches("lost the mirroring connection").count(),
     }
 }
 
@@ -99,7 +99,7 @@ fn is_relayed(harness: &Harness, eu_node: usize) -> bool {
     let log = harness.cluster.node(eu_node).log();
     let is_link_event = |line: &&str| {
         line.contains("region=us")
-            && (line.contains("the link is connected") || line.contains("the origin is reachable again"))
+            && (line.contains("connected to the remote region") || line.contains("origin region is reachable again"))
     };
     log.lines()
         .rfind(is_link_event)

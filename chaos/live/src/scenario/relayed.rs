@@ -14,7 +14,7 @@ const DIRECT_LINK_TIMEOUT: Duration = Duration::from_secs(60);
 const PARTITION_DURATION: Duration = Duration::from_secs(10);
 const SHORT_PARTITION_DURATION: Duration = Duration::from_secs(2);
 /// Message that a node logs when it stops using a relay.
-const DIRECT_LINK_LOG: &str = "the origin is reachable again";
+const DIRECT_LINK_LOG: &str = "the origin region is reachable again";
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {

@@ -138,7 +138,7 @@ fn parse_served_lane(admin: &Admin, lane: Option<&v1::Lane>) -> Result<Lane, Api
     let lane = Lane::try_from(lane)?;
     // An unknown origin is a retryable error, because this node's catalog may be behind.
     let unknown_origin =
-        || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
+        || ApiError::new(Reason::NotReady, format!("cannot read lane {lane}: this node does not know the lane's origin region yet"));
     let shard = admin.reads().shard_of(lane).ok_or_else(unknown_origin)?;
     if admin.region().serves_reads(shard) { Ok(lane) } else { Err(shard_not_served(shard)) }
 }
@@ -167,7 +167,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         };
         tokio::spawn(async move {
             if let Err(error) = task.run(first_request, requests, &responses).await {
-                tracing::debug!(%node, %error, "another node's lane watch ended");
+                tracing::debug!(%node, %error, "stopped notifying another node of new events");
                 let _ = responses.send(Err(error.into())).await;
             }
         });
@@ -222,7 +222,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let response = admin.reads().handle_origin_ends(request).await?;
-        response.map(Response::new).ok_or_else(|| Status::unimplemented("the origin runs release 0.2.0"))
+        response.map(Response::new).ok_or_else(|| Status::unimplemented("the stream's origin region runs release 0.2.0, which does not support this request"))
     }
 
     async fn read_digest(

@@ -115,7 +115,8 @@ impl GroupManager {
         let stream_name = state.stream(id.stream).ok_or_else(|| {
             ApiError::new(
                 Reason::StreamNotFound,
-                "the stream was deleted, or the group coordinator has not seen the stream yet",
+                "cannot find the group's stream: it was deleted, or is too new for the group coordinator \
+                 to know it",
             )
             .retry_after(RETRY_AFTER)
         })?;

@@ -116,8 +116,8 @@ impl GroupManager {
             Some(Ask::Get(_)) => self.send_to_coordinator(&id, request).await,
             _ => Err(ApiError::new(
                 Reason::PeerRefused,
-                "a node of another region cannot change this group: only requests for the group's state \
-                 are allowed",
+                "cannot change this group from a node in another region: other regions can only read the \
+                 group's state",
             )),
         };
         let response = response.unwrap_or_else(|error| Answer::Error(error.into()));

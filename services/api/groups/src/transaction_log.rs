@@ -93,8 +93,8 @@ fn rejection_reason(refusal: Refusal) -> Option<&'static str> {
             "the transactional id belongs to another producer, or expired because it was unused"
         }
         Refusal::WrongState => {
-            "cannot apply the request: no transaction is open, or the transaction already ended with the \
-         opposite outcome (commit or abort)"
+            "no transaction is open, or the request tries to commit an aborted transaction or abort a \
+             committed one"
         }
         Refusal::NotOwner => {
             "the transactional id belongs to another principal, which used it first; choose another id"

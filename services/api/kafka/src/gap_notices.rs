@@ -115,7 +115,8 @@ impl GapNotices {
             is_new = true;
             let (client_id, address) = (self.client_id.as_str(), self.address.map(tracing::field::display));
             let client_id: String = client_id.escape_debug().take(MAX_CLIENT_ID_BYTES).collect();
-            tracing::warn!(client_id, address, %lane, offset = %fetch_offset, notice, "returning UNKNOWN_SERVER_ERROR to a Kafka consumer once; see `meridian transaction list`");
+            tracing::warn!(client_id, address, %lane, offset = %fetch_offset, notice, "warning a Kafka consumer about a stalled or skipped transaction with a single \
+             UNKNOWN_SERVER_ERROR; see `meridian transaction list`");
         }
         is_new
     }

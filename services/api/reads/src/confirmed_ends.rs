@@ -58,7 +58,7 @@ impl Reads {
                         }
                         Err(PeerError::Rejected(error)) => Err(error),
                         Err(PeerError::Unreachable(reason)) => {
-                            tracing::debug!(%node, reason, "a shard leader is unreachable and cannot confirm its lane ends");
+                            tracing::debug!(%node, reason, "cannot get a shard's end offsets: its leader is unreachable");
                             Ok((Vec::new(), shards.iter().copied().collect()))
                         }
                     },

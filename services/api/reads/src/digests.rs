@@ -33,7 +33,8 @@ pub fn parse_ranges(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError
 /// Returns the error for a lane whose origin is not in this node's catalog.
 pub fn unknown_origin_error(lane: Lane) -> ApiError {
     let message =
-        format!("this node does not know the origin of lane {lane}; if the origin is new, try again");
+        format!("this node does not know the origin region of lane {lane}; if the region was just added or \
+         restored, try again");
     ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(500))
 }
 

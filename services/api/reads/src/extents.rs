@@ -103,7 +103,7 @@ fn extent_from_wire(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
     let lane = extent
         .lane
         .as_ref()
-        .ok_or_else(|| ApiError::new(Reason::Internal, "an extent is missing its lane"))?;
+        .ok_or_else(|| ApiError::new(Reason::Internal, "invalid response from another node: an offset range does not specify a lane"))?;
     let end = Offset(extent.end);
     Ok(Extent {
         lane: Lane::try_from(lane)?,

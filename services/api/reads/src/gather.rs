@@ -117,7 +117,7 @@ impl Reads {
                     }
                     Err(PeerError::Rejected(error)) => return Err(error),
                     Err(PeerError::Unreachable(reason)) => {
-                        tracing::debug!(%node, reason, "a node did not report its lanes");
+                        tracing::debug!(%node, reason, "failed to get a stream's offset ranges from another node");
                         shards.iter().copied().collect()
                     }
                 };

@@ -121,8 +121,8 @@ impl Reads {
             tracing::warn!(
                 %stream,
                 origin = %region.name,
-                "readers have stopped waiting for late events from an unreachable origin. Events may be \
-                 delivered out of order for keys that moved to a new partition"
+                "a region is unreachable, so readers have stopped waiting for its remaining events. \
+                 Events may be delivered out of order for keys that moved to a new partition"
             );
         }
         OriginEnds::unknown(stream, covered_hlc)
@@ -141,7 +141,7 @@ impl Reads {
         while let Some((node, response)) = calls.next().await {
             match response {
                 Ok(response) => return Some((node, response)),
-                Err(error) => tracing::debug!(%node, ?error, "a node did not report an origin's lane ends"),
+                Err(error) => tracing::debug!(%node, ?error, "failed to get an origin region's end offsets from one of its nodes"),
             }
         }
         None
@@ -159,7 +159,7 @@ impl Reads {
         let stream = StreamId(request.stream_id);
         let not_ready = || {
             let message = format!(
-                "this node cannot determine the end of stream {stream} in its origin; use another node"
+                "this node cannot get the end offsets of stream {stream} from the origin region; use another node"
             );
             ApiError::new(Reason::NotReady, message)
         };

@@ -397,7 +397,7 @@ impl Peers<'_> {
         let task = tokio::spawn(async move {
             let result = reads.peers().receive_updates(node, request_rx, &task_inbox, &notify).await;
             if let Err(PeerError::Unreachable(reason)) = result {
-                tracing::debug!(%node, reason, "a node stopped reporting its lanes");
+                tracing::debug!(%node, reason, "stopped receiving notifications of new events from another node");
             }
             task_inbox.lock().is_disconnected = true;
             notify.notify_one();

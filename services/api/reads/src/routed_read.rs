@@ -20,7 +20,7 @@ pub async fn read_in_region(
     limit_bytes: usize,
 ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
     let unknown_origin_error =
-        || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
+        || ApiError::new(Reason::NotReady, format!("cannot read lane {lane}: this node does not know the lane's origin region"));
     let shard = reads.shard_of(lane).ok_or_else(unknown_origin_error)?;
     let read_locally = |_| reads.read_local(lane, from, limit_bytes);
     let read_remotely = |node, _| async move {

@@ -44,7 +44,7 @@ impl ProtocolSession {
         let groups = self.0.groups.with_gateway(gateway.clone());
         let response = Box::pin(groups.call_coordinator(&id, Vec::new(), Ask::KafkaMembership(request)));
         let response = timeout(MEMBERSHIP_REQUEST_TIMEOUT, response).await.map_err(|_| {
-            ApiError::new(Reason::NotReady, format!("the shard of group {group} does not respond: try again"))
+            ApiError::new(Reason::NotReady, format!("timed out waiting for the coordinator of group {group}: try again"))
         })?;
         match response? {
             Answer::KafkaMembership(membership) => Ok(membership),

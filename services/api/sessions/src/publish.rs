@@ -92,7 +92,7 @@ impl ProtocolSession {
 fn too_few_regions_error(stream_row: &StreamRow, outcome: &str) -> ApiError {
     let (name, regions) = (&stream_row.name, stream_row.settings.min_regions);
     let message = format!(
-        "stream {name} requires {regions} regions, but too few regions confirmed the batch in time; \
+        "stream {name} requires {regions} regions to store each batch, but too few confirmed in time; \
          {outcome}. Check `meridian lag`, or lower --min-regions"
     );
     ApiError::new(Reason::DurabilityUnavailable, message)

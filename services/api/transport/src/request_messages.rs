@@ -56,7 +56,7 @@ impl RequestMessages {
     /// Fails if the queue is empty, which means that the request bypassed [`crate::metering`].
     pub fn pop_message(&self) -> Result<RequestMessage, ApiError> {
         let message = self.0.lock().messages.pop_front();
-        message.ok_or_else(|| ApiError::new(Reason::Internal, "a request bypassed the metering layer"))
+        message.ok_or_else(|| ApiError::new(Reason::Internal, "internal error: the request message is missing, because the request bypassed the metering layer"))
     }
 }
 

@@ -92,7 +92,7 @@ impl AddressService for AddressServer {
             tracing::warn!(%node, address, why, "a running node is unreachable at its advertised address");
         }
         for UnreachedAddress { address, .. } in &newly_reachable {
-            tracing::info!(%node, address, "the node is reachable again, or advertises a different address");
+            tracing::info!(%node, address, "a node's previously unreachable address is reachable again, or is no longer advertised");
         }
         Ok(Response::new(v1::CheckAddressesResponse { unreached }))
     }

@@ -274,8 +274,8 @@ impl Admin {
             format!("node {witness}")
         };
         let message = format!(
-            "node {node} is still running ({witness} can reach it), so its disk is not lost; {suggested_action}. To \
-             abandon node {node} permanently, stop it first"
+            "node {node} is still running and {witness} can reach it, so its disk is not lost. Instead, \
+             {suggested_action}. To abandon node {node} permanently, stop it first"
         );
         Err(ApiError::new(Reason::CatalogRefused, message).with("node", node))
     }
@@ -334,9 +334,9 @@ impl Admin {
             };
             if timeout_at(deadline, any_change).await.is_err() {
                 let message = format!(
-                    "node {node} was removed, but is still a voter in a Raft group. Check that a \
-                     majority of the group's other voters is running, then try again. If node {node} is \
-                     running, do not stop it"
+                    "the removal of node {node} has not finished: the node is still a voter in a Raft \
+                     group. Check that a majority of the group's other voters is running, then try \
+                     again. If node {node} is running, do not stop it"
                 );
                 return Err(ApiError::new(Reason::NotReady, message).retry_after(Duration::from_secs(1)));
             }

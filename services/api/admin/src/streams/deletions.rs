@@ -108,7 +108,7 @@ impl Admin {
                     resolved_before,
                 });
                 while let Err(error) = admin.propose_settlement(change.clone()).await {
-                    tracing::warn!(%error, %stream, "failed to record which nodes have applied a deletion; will retry");
+                    tracing::warn!(%error, %stream, "failed to record which nodes have applied a stream deletion; will retry");
                     if admin.is_draining() {
                         return;
                     }
@@ -260,7 +260,7 @@ impl Admin {
                             strays.iter().map(|stray| stray.end_offset.0 - stray.start_offset.0).sum::<u64>()
                     }
                     Err(error) => {
-                        tracing::debug!(%error, %stream, "failed to count the events accepted after a deletion");
+                        tracing::debug!(%error, %stream, "failed to count the events that were published to a stream after it was deleted");
                         is_count_known = false;
                     }
                 }

@@ -154,8 +154,8 @@ impl Admin {
             };
             if Instant::now() >= deadline {
                 let message = format!(
-                    "cannot trim beyond the end of lane {lane}: the cursor is at offset {next}, but the \
-                     lane in region {} ends at {}",
+                    "cannot trim beyond the end of lane {lane}: the cursor is at offset {next}, but in \
+                     region {} the lane ends at offset {}",
                     self.local_node().region,
                     end(lane)
                 );

@@ -40,11 +40,11 @@ pub enum AuthError {
     UnknownAccount(PrincipalName),
     /// The SCRAM proof is wrong. The message does not reveal whether the principal exists or which keys it has.
     #[error(
-        "the password is mistyped, revoked or expired, or does not work with SCRAM. The password must be \
-         an API key of {0}. The username must be the key's principal, such as billing or \
-         user:ada@example.com. A key does not work with SCRAM if it was created before the cluster \
-         accepted Kafka clients or before all nodes supported SCRAM. In that case, create a new key with \
-         `meridian api-key create {0}`, or set sasl.mechanism to PLAIN"
+        "the password is mistyped, revoked or expired, or does not work with SCRAM. Use an API key of \
+         {0} as the password, and the key's principal as the username (such as billing or \
+         user:ada@example.com). SCRAM does not work with keys created before the cluster accepted Kafka \
+         clients or before all nodes supported SCRAM. For such a key, set sasl.mechanism to PLAIN, or \
+         create a new key with `meridian api-key create {0}`"
     )]
     InvalidProof(String),
     #[error(

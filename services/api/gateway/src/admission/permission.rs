@@ -59,8 +59,8 @@ impl Gateway {
             }
             None => Err(ApiError::new(
                 Reason::Unauthenticated,
-                "the forwarding node did not identify the principal of this request; set `auth.required` \
-                 on all nodes of the cluster",
+                "cannot authenticate the request: another node forwarded it without a principal; set \
+                 `auth.required` on all nodes of the cluster",
             )),
         }
     }

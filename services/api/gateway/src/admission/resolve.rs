@@ -285,8 +285,8 @@ pub fn no_pending_deletion(stream: StreamId) -> ApiError {
 /// The retriable error of a node that cannot tell whether a stream or partition exists.
 fn lookup_unavailable(name: &StreamName, cause: &dyn Display) -> ApiError {
     let message = format!(
-        "cannot look up stream {name}: this node does not know the stream or partition, and the catalog \
-         is unavailable ({cause}). Check the name, or retry when a majority of the regions is reachable"
+        "cannot look up stream {name}: the catalog is unavailable ({cause}), and this node has no record \
+         of the stream or partition. Check the name, or retry when a majority of the regions is reachable"
     );
     ApiError::new(Reason::CatalogUnavailable, message).retry_after(Duration::from_secs(1))
 }

@@ -44,7 +44,7 @@ pub(super) fn summarise(
     context: AuditContext<'_>,
 ) -> Result<RequestSummary, ApiError> {
     let not_audited =
-        || ApiError::new(Reason::Internal, format!("{} has no audit option", call.display_name()));
+        || ApiError::new(Reason::Internal, format!("internal error: method {} is not configured for audit logging", call.display_name()));
     let mut summary = summarise_request(call.path, message.clone())?.ok_or_else(not_audited)?;
     add_computed_values(&mut summary, call, message, context)?;
     summary.target = truncate(&summary.target, MAX_TARGET_CHARS);

@@ -82,8 +82,8 @@ impl NewestByKey {
         };
         let reads_whole_stream = start.not_before_ms.is_none() && !start.deleted;
         let Some(starts_empty) = starts_empty.filter(|_| reads_whole_stream) else {
-            let message = "latest_by_key must read the whole stream: begin at the start or at a cursor, and do not \
-             specify a time. Deleted streams do not support latest_by_key";
+            let message = "latest_by_key must read the whole stream: start from the earliest event or from a cursor, \
+             and do not specify a time. Deleted streams do not support latest_by_key";
             return Err(ApiError::new(Reason::InvalidArgument, message));
         };
         Ok(Some(Self::new(starts_empty, budget.clone())))

@@ -309,7 +309,7 @@ impl Subscription {
                 watch.add_shard(shard);
             }
             ReadSource::Unavailable => {
-                tracing::debug!(%shard, "a subscription is waiting: no reachable node serves the shard");
+                tracing::debug!(%shard, "a subscription is waiting because the shard's replicas are unavailable");
             }
         }
     }

@@ -108,7 +108,7 @@ impl GroupCall<'_> {
                 let mut state = self.state()?;
                 // The active region may have reported in the meantime.
                 if may_take_over(&state) {
-                    tracing::warn!(group = %self.id.name, from = %region, "this region is taking over a global group, because the group has no active members \
+                    tracing::warn!(group = %self.id.name, from = %region, "failing over a global group to this region, because the group has no active members \
                      in its previous region");
                     (state.group, state.active_region, state.regions_queried_at) =
                         (Some(group), ActiveRegion::Local, Instant::now());

@@ -79,9 +79,9 @@ impl GroupCall<'_> {
         let (stream, queue, dead_letters) = (&self.stream_name, &self.id.name, settings.dead_letters);
         let tenant = row.and_then(|row| catalog.tenant(row.tenant)).map_or("?", |row| row.name.as_str());
         let message = format!(
-            "cannot create queue {queue}: a principal that cannot read stream {stream} could read the \
-             queue's dead letters in stream {dead_letters}. Use another queue name, or run `meridian \
-             queue create {stream} {queue} --tenant {tenant} --dead-letters STREAM`"
+            "cannot create queue {queue}: its dead-letter stream {dead_letters} would expose events to a \
+             principal that cannot read stream {stream}. Use another queue name, or run `meridian queue \
+             create {stream} {queue} --tenant {tenant} --dead-letters STREAM`"
         );
         Err(ApiError::new(Reason::PermissionDenied, message))
     }

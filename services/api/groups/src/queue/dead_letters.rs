@@ -453,7 +453,7 @@ fn end_position(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiErr
         .as_ref()
         .and_then(|first_position| Some((first_position.lane.as_ref()?, first_position.offset)));
     let no_position =
-        || ApiError::new(Reason::Internal, "dead letters were published, but the response has no position");
+        || ApiError::new(Reason::Internal, "cannot determine the offsets of the published dead letters: the publish response has no position");
     let (lane, offset) = first_position.ok_or_else(no_position)?;
     Ok((Lane::try_from(lane)?, Offset(offset).plus(published.events.into())))
 }

@@ -166,7 +166,7 @@ impl QueueHandle {
 }
 
 pub(crate) fn lease_lost() -> ApiError {
-    let message = "the lease expired, and the event was leased to another worker or already settled. Next time, \
+    let message = "the lease expired, and the event has since been settled or leased to another worker. Next time, \
      request a longer lease, or extend the lease before it expires";
     ApiError::new(Reason::LeaseLost, message)
 }
@@ -207,7 +207,7 @@ fn parse_settlement(
     let stream = position.lane.stream;
     if queue_name_hash != murmur2(queue.name.as_bytes()) || stream != queue.stream && !is_deleted(stream) {
         return Err(invalid(
-            "`lease` belongs to another queue or stream: settle the lease on the queue that issued the lease",
+            "`lease` belongs to another queue or stream; send the request to the queue that delivered the event",
         ));
     }
     let outcome = match settlement.outcome.as_ref() {

@@ -81,7 +81,7 @@ impl GroupManager {
             if self.gateway().transactions_enabled()
                 && let Err(error) = Box::pin(self.report_lingering()).await
             {
-                tracing::debug!(%error, "failed to report lingering transactions; will retry");
+                tracing::debug!(%error, "failed to check for long-running transactions; will retry");
             }
         }
     }

@@ -648,7 +648,7 @@ async fn run_proxy<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
             }
             Err(error) => {
                 drop(live_group);
-                tracing::debug!(stream = %proxy.stream_name, %error, "failed to join the underlying group for a Kafka consumer group");
+                tracing::debug!(stream = %proxy.stream_name, %error, "failed to register a Kafka consumer group with the stream's group coordinator");
                 let reason = match error.reason {
                     // The native group of this name is a work queue.
                     Reason::InvalidArgument => ResponseError::InconsistentGroupProtocol,

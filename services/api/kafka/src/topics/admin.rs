@@ -156,8 +156,8 @@ fn stream_settings(
             return Err(TopicError::new(ResponseError::InvalidRequest, message));
         }
         (_, replicas) if replicas == 0 || replicas < -1 => {
-            let message = "the replication factor must be at least 1, or -1; the value is otherwise ignored, because \
-             each region sets its own replica count";
+            let message = "the replication factor must be at least 1, or -1 for the default. Valid values have no \
+             effect, because each region sets its own replica count";
             return Err(TopicError::new(ResponseError::InvalidReplicationFactor, message));
         }
         (-1, _) => DEFAULT_PARTITIONS.cast_signed(),

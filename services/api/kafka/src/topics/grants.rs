@@ -205,9 +205,9 @@ pub(super) fn grants_for(
         (RESOURCE_GROUP, _) => {
             return invalid_request(
                 "an ACL for a specific group must be in the same request as the topic's ACL, but \
-                 `kafka-acls` sends two requests. Use `meridian grant create PRINCIPAL consumer \
-                 TOPIC@GROUP`, or allow every group with `*`. A READ ACL on only the topic also allows \
-                 every group",
+                 `kafka-acls` sends them separately. Use `meridian grant create PRINCIPAL consumer \
+                 TOPIC@GROUP` instead. To allow every group, use group `*`, or create only the topic's \
+                 READ ACL",
             );
         }
         _ => {

@@ -176,8 +176,8 @@ impl QueueChanges {
                 let advice = "kafka-share-groups --reset-offsets, or `meridian queue create --from`";
                 return Err(format!(
                     "a new share group starts at the {EARLIEST} event. To start elsewhere, use {advice}. \
-                     If you create the queue, also pass --max-tries for {DELIVERY_LIMIT} and --lease for {LOCK_DURATION}, \
-                     because the command ignores the group's settings"
+                     `meridian queue create` ignores the group's settings, so also pass --max-tries for \
+                     {DELIVERY_LIMIT} and --lease for {LOCK_DURATION}"
                 ));
             }
             ISOLATION_LEVEL if value.is_none_or(|value| value.eq_ignore_ascii_case(READ_COMMITTED)) => {}

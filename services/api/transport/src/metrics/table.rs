@@ -110,20 +110,21 @@ metrics! {
         stream_delivered_events: Family<StreamLabel, Counter>, "Events delivered to subscribers for each of the 100 busiest streams";
         stream_delivered_bytes: Family<StreamLabel, Counter>, "Bytes of batches delivered to subscribers for each of the 100 busiest streams";
 
-        quota_limited: Family<QuotaLabel, Counter>, "Requests, batches and connections that a quota throttled or rejected on this node";
+        quota_limited: Family<QuotaLabel, Counter>, "Seconds since this region's oldest unsealed (not yet final) usage window ended. Reported by one \
+         node per region";
         quota_waited_seconds: Family<QuotaLabel, Counter<f64, AtomicU64>>, "Seconds that clients were throttled by a quota on this node";
         quota_used_ratio: GaugeSet<QuotaLabel, f64>, "Fraction of a quota limit in use, in this region or in the cluster (1 is 100%). Reported for \
          the 100 limits with the highest usage";
 
-        usage_unsealed_seconds: MaybeGauge, "Seconds since the end of this region's oldest unsealed usage window. Reported by the node that \
-         seals windows";
+        usage_unsealed_seconds: MaybeGauge, "Unexplained differences that usage reconciliation found in the last 24 hours. Reported by the \
+         node that finalises usage";
         usage_reports_waiting: Gauge, "Usage reports that this node has not yet been able to write to the log";
         usage_differences: GaugeSet<CheckLabel, u64>, "Unexplained differences that usage reconciliation found in the last 24 hours. Reported by the \
          node that seals windows";
-        usage_unpriced_organisations: MaybeGauge, "Organisations whose rate card has no price for some of this month's usage. Reported by the node \
-         that seals windows";
-        budget_spent_ratio: GaugeSet<BudgetLabel, f64>, "Fraction of a budget spent this month (1 is 100%). The node that seals windows reports the \
-         1,000 budgets with the highest fraction";
+        usage_unpriced_organisations: MaybeGauge, "Organisations with usage this month that their rate card has no price for. Reported by the node \
+         that finalises usage";
+        budget_spent_ratio: GaugeSet<BudgetLabel, f64>, "Fraction of a budget spent this month (1 is 100%), for the 1,000 budgets with the highest \
+         fraction. Reported by the node that finalises usage";
         budget_reached_ratio: GaugeSet<BudgetLabel, f64>, "Highest threshold that a budget has reached, or 0 if none. Reported for the same budgets as \
          budget_spent_ratio";
 
@@ -141,33 +142,34 @@ metrics! {
         link_backlog_events: Family<SourceLabel, Gauge>, "Replication lag of a link in events; absent if unknown";
         link_backlog_bytes: Family<SourceLabel, Gauge>, "Replication lag of a link in bytes; absent if unknown";
         link_backlog_seconds: Family<SourceLabel, Seconds>, "Replication lag of a link in seconds: the age of the oldest event not yet mirrored; absent if unknown";
-        link_live: Family<SourceLabel, Gauge>, "1 if the link is live. A relayed link counts as live, even if the relaying region is waiting \
-         for a lost region";
+        link_live: Family<SourceLabel, Gauge>, "1 if the replication link is live. A link relayed through a third region counts as live even \
+         while that region waits for a lost region";
         link_relayed: Family<SourceLabel, Gauge>, "1 if events are relayed through a third region";
         link_round_trip_seconds: Family<SourceLabel, Seconds>, "Round-trip time of the link in seconds; absent until measured";
         link_faulted_shards: Family<SourceLabel, Gauge>, "Shards whose mirror has diverged or is damaged";
         link_stalled_connections: Family<SourceLabel, Counter>, "Link connections that were closed because they made no progress";
-        link_stalled_seconds: Family<SourceLabel, Counter<f64, AtomicU64>>, "Seconds that the link had data to read but made no progress, including across reconnects";
-        link_legs: Family<SourceLabel, Gauge>, "Additional connections that a link opened because the node on its first connection does not \
-         store every shard";
+        link_stalled_seconds: Family<SourceLabel, Counter<f64, AtomicU64>>, "Seconds that the replication link was stalled while it had data to mirror, including across reconnects";
+        link_legs: Family<SourceLabel, Gauge>, "Extra replication connections to the source region. A link opens them when the first node that \
+         it connects to does not store every shard";
 
-        at_risk_events: Family<RegionLabel, Gauge>, "Data at risk (RPO): events that no other region has, in the shards that this node leads. A \
-         lower bound if at_risk_unknown_shards is not 0";
+        at_risk_events: Family<RegionLabel, Gauge>, "Data at risk (RPO): events not yet mirrored to any other region, in the shards that this node \
+         leads. The true number may be higher if at_risk_unknown_shards is not 0";
         at_risk_bytes: Family<RegionLabel, Gauge>, "Bytes of the batches counted in at_risk_events";
         at_risk_seconds: Family<RegionLabel, Seconds>, "Age in seconds of the oldest event counted in at_risk_events; absent if unknown";
         at_risk_unknown_shards: Family<RegionLabel, Gauge>, "Shards whose data at risk is unknown: other regions may not have all their events";
 
-        leaderless_shards: Gauge, "Shards of the region whose leader is unknown to this node or unreachable from it";
-        damaged_shards: Gauge, "Shards that have not caught up since their log on this node lost, or may have lost, its latest entries";
+        leaderless_shards: Gauge, "Shards in this region for which this node cannot find or reach a leader";
+        damaged_shards: Gauge, "Shards that are still catching up after this node lost, or may have lost, their latest log entries";
         quarantined_frames: Gauge, "Damaged frames that are quarantined and not served";
         frame_repairs: Counter, "Damaged frames that were repaired from a replica or mirror";
-        gap_events: Family<RegionLabel, Gauge>, "Events within retention that this region never received and that no other region has";
+        gap_events: Family<RegionLabel, Gauge>, "Events that are missing in this region and unavailable from any other region, although their \
+         retention has not expired";
         stalled_transactions: Family<SourceLabel, Gauge>, "Open transactions that block readers because their region is unreachable. Counted once per \
          partition, in the shards that this node leads";
         skipped_transactions: Family<SourceLabel, Gauge>, "Stalled transactions that were skipped and whose outcome is still unknown";
         skipped_committed_transactions: Family<SourceLabel, Gauge>, "Skipped transactions that turned out to be committed, as discovered in the last 24 hours";
-        stray_events: MaybeGauge, "Events that await an operator's decision because this region accepted them after their stream \
-         was deleted; absent if unknown";
+        stray_events: MaybeGauge, "Events that this region accepted after their stream was deleted, and that await an operator's \
+         decision; absent if unknown";
 
         raft_leader_known: Family<GroupLabel, Gauge>, "1 if this node has had contact with the Raft group's leader in the last few seconds";
         raft_elections: Family<GroupLabel, Counter>, "Elections since the Raft group was bootstrapped (its current term)";
@@ -187,8 +189,8 @@ metrics! {
         volume_dead_bytes: Gauge, "Reclaimable part of volume_size_bytes: data that was deleted or rewritten elsewhere";
         volume_written_bytes: Counter, "Bytes written to the volume, including rewritten data";
         volume_reused_files: Counter, "Volume files that were emptied and reused";
-        volume_round_seconds: Histogram = duration_histogram(0.000_05), "Seconds to write and sync one round (group commit) to the volume";
-        volume_sync_seconds: Histogram = duration_histogram(0.000_05), "Seconds to sync one round (group commit), excluding the write";
+        volume_round_seconds: Histogram = duration_histogram(0.000_05), "Seconds to write and sync one group commit to the volume";
+        volume_sync_seconds: Histogram = duration_histogram(0.000_05), "Seconds to sync one group commit, excluding the write";
 
         unreached_addresses: Family<AddressLabel, Gauge>, "1 if a running node is unreachable at its advertised address";
         certificate_expires_seconds: Family<CertificateLabel, Gauge>, "Seconds until the certificate expires, negative once expired; certificate=\"ca\" is the CA that \

@@ -50,7 +50,7 @@ async fn recover_history(admin: &Admin) {
         let query = query_node(admin, NodeId(node.id), 0);
         if let Ok(Ok(mut report)) = tokio::time::timeout(HISTORY_FETCH_TIMEOUT, query).await {
             let samples = report.region.as_ref().map_or(0, |region| region.history.len());
-            tracing::debug!(node = node.id, samples, "received the last hour of history from another node");
+            tracing::debug!(node = node.id, samples, "loaded the last hour of metrics history from another node");
             admin.reads().overview_state().history.lock().absorb(&mut report);
             return;
         }

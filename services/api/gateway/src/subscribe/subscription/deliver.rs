@@ -345,7 +345,7 @@ impl Subscription {
                 if !self.repairs.record_damage(lane, Instant::now()) {
                     return Err(error.into());
                 }
-                tracing::debug!(%lane, %error, "a subscription is waiting for a repair");
+                tracing::debug!(%lane, %error, "a subscription is waiting for damaged events to be repaired");
                 self.plan.mark_behind(lane);
                 Ok(None)
             }

@@ -98,7 +98,7 @@ pub(crate) async fn release_leases<C: Caller>(
     let outcomes: Vec<_> =
         leases.into_iter().map(|lease| (lease, Outcome::GiveBack(options.clone()))).collect();
     if let Some(error) = settle(caller, group, &outcomes).await.into_iter().find_map(Result::err) {
-        tracing::debug!(queue = %group.name, %error, "failed to release the events of a Kafka client");
+        tracing::debug!(queue = %group.name, %error, "failed to return a Kafka share consumer's leased events to the queue");
     }
 }
 

@@ -205,7 +205,7 @@ fn incremental_backup_verifies_and_restores() {
 
     // Reject a directory that is not a backup location.
     let message = user.run_err(&format!("backup create data {us}"));
-    assert!(message.contains("not a backup location and is not empty"), "{message}");
+    assert!(message.contains("it already contains other files, such as"), "{message}");
     assert!(user.run_err("backup verify data").contains("contains no backups"));
 
     // Pruning deletes old backups and, after a full backup, their data too.

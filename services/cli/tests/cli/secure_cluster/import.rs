@@ -54,7 +54,7 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
         (format!("{kafka} --command-config good --topic ordres"), 2, "did you mean orders"),
         (format!("{kafka} --command-config good --topic orders,"), 2, "an extra comma"),
         (format!("{import} --rename orders=other"), 2, "two streams"),
-        (format!("{kafka} --command-config good --topic orders"), 2, "a stream of the destination cluster"),
+        (format!("{kafka} --command-config good --topic orders"), 2, "cannot import a stream into itself"),
     ] {
         let output = user.run(&line);
         let contents = String::from_utf8(output.stderr).unwrap();

@@ -45,7 +45,7 @@ func (c *Client) createAPIKey(ctx context.Context, request, response any, option
 		// Clean up in the background, because the caller has already waited for the retries.
 		c.tasks.Go(func() { c.revokeLost(c.ctx, name, "", startedAt) })
 		annotated := *failed
-		annotated.Advice += " The API key may have been created without its secret being returned. If `meridian api-key list` shows a key that was never used, revoke it."
+		annotated.Advice += " The API key may have been created even though you did not receive its secret. If `meridian api-key list` shows a key that was never used, revoke it."
 		return &annotated
 	}
 	return err
@@ -62,7 +62,7 @@ func (c *Client) revokeLost(ctx context.Context, name, keepID string, since time
 		}
 	}
 	if err != nil {
-		slog.Warn("an API key whose secret was lost may still exist; `meridian api-key list` shows it as never used", "error", err)
+		slog.Warn("an API key may have been created, but its secret was not received; look for a key that was never used in `meridian api-key list`", "error", err)
 	}
 }
 

@@ -40,7 +40,7 @@ func (f *bootstrapPin) accept(header metadata.MD) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if cluster, _, _ := strings.Cut(values[0], "/"); values[0] != f.id && strings.HasPrefix(f.id, cluster+"/") {
-		return status.Error(codes.Unavailable, "split brain: the node belongs to a separately bootstrapped instance of the cluster")
+		return status.Error(codes.Unavailable, "split brain: this node and the node contacted earlier belong to two clusters that were bootstrapped separately with the same UUID")
 	}
 	f.id = values[0]
 	return nil

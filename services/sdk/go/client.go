@@ -188,7 +188,7 @@ func ambiguousTenantError(identity *meridianv1.WhoAmIResponse) *Error {
 	slices.Sort(names)
 	return &Error{
 		Reason:  ReasonInvalidArgument,
-		Message: fmt.Sprintf("%s has access to several tenants", identity.GetPrincipal()),
+		Message: fmt.Sprintf("principal %s has access to several tenants", identity.GetPrincipal()),
 		Advice:  "Set Settings.Tenant to one of " + strings.Join(names, ", ") + ".",
 		Code:    codes.InvalidArgument,
 	}
@@ -348,7 +348,7 @@ func (c *Client) handleError(node *node, err *Error, sentKey string) *Error {
 		}
 		if c.unusedContext != "" {
 			annotated := *err
-			annotated.Advice += fmt.Sprintf(" The credentials of context %s were not used because the cluster was specified separately. To use them, set Settings.Context.", c.unusedContext)
+			annotated.Advice += fmt.Sprintf(" The credentials of context %s were not used because the cluster address did not come from that context. To use them, set Settings.Context.", c.unusedContext)
 			return &annotated
 		}
 		return err

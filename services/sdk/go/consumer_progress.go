@@ -26,7 +26,7 @@ func (r *readProgress) onStarted(stream uint64, start *position) *Error {
 	if r.pos.stream != stream {
 		return &Error{
 			Reason:  ReasonStreamRecreated,
-			Message: fmt.Sprintf("the stream now has ID %d, but the consumer was reading stream ID %d", stream, r.pos.stream),
+			Message: fmt.Sprintf("the stream now has ID %d, but this consumer's position is for stream ID %d", stream, r.pos.stream),
 			Advice:  advice[ReasonStreamRecreated],
 			Code:    codes.FailedPrecondition,
 		}

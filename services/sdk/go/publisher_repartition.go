@@ -51,7 +51,7 @@ func (p *Publisher) onRecreated(now time.Time, lane *lane, err *Error) {
 	partitions, _ := strconv.ParseUint(err.Details["partitions"], 10, 32)
 	switch {
 	case id == 0 || partitions == 0 || partitions > maxPartitions:
-		p.failAll(now, protocolError("%v: the error has no valid stream ID or partition count", err))
+		p.failAll(now, protocolError("%v (the stream's current ID or partition count is missing or invalid)", err))
 	case id > p.streamID:
 		p.streamID = id
 		p.startSwitch(&logSwitch{partitions: uint32(partitions), cause: err})

@@ -75,7 +75,7 @@ func (s Settings) resolveWith(getenv func(string) string, load func(func(string)
 		return none, settingsError("Cluster and Endpoints are both set; set only one of them")
 	}
 	if s.Region != "" && len(s.Endpoints) > 0 {
-		return none, settingsError("Region chooses a region from a cluster.json and cannot be combined with endpoints; list only that region's nodes in Endpoints and leave Region out")
+		return none, settingsError("cannot combine Region with endpoints: a region can be selected only from a cluster.json; list only that region's nodes in Endpoints and leave Region out")
 	}
 	explicit, err := s.credentials()
 	if err != nil {

@@ -50,8 +50,8 @@ impl Archive {
             None => {
                 if let Some(foreign_entry) = location.first_entry().await? {
                     let message = format!(
-                        "cannot store backups in {name}: it is not a backup location and is not empty \
-                         (it contains {foreign_entry}); choose another location"
+                        "cannot store backups in {name}: it already contains other files, such as \
+                         {foreign_entry}; choose an empty location"
                     );
                     return Err(BackupError::Input(message));
                 }
@@ -298,11 +298,11 @@ fn parse_checked_pack(
 ) -> Result<Pack, String> {
     let pack = Pack::read(&verify_checksum(entry, bytes)?)?;
     if pack.index.stream != stream {
-        return Err("the pack belongs to another stream".to_owned());
+        return Err("the backup file belongs to another stream".to_owned());
     }
     if pack.index.after != previous_hash {
         return Err(
-            "the pack does not continue from the previous pack: events are missing between them".to_owned()
+            "events are missing between this backup file and the previous one".to_owned()
         );
     }
     Ok(pack)

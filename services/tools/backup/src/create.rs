@@ -33,9 +33,9 @@ const STALLED_TRANSACTION_REASON: &str = "the events are blocked by a transactio
 const OPEN_TRANSACTION_REASON: &str =
     "the events are blocked by an open transaction; back up again once it has ended";
 /// The omission message for a gap in an earlier backup that cannot be filled without losing other events.
-const UNFILLED_GAP_REASON: &str = "cannot create an incremental backup: an earlier backup missed some events that are now available. \
- Adding those events would lose other events, which the cluster has since deleted. Run `meridian backup \
- create --full`, and keep the earlier backups";
+const UNFILLED_GAP_REASON: &str = "some events that an earlier backup missed are now available, but an incremental backup cannot add them \
+ without losing events that the cluster has since deleted. Run `meridian backup create --full`, and keep \
+ the earlier backups";
 const UNCHECKED_GAP_REASON: &str =
     "cannot check whether the events missing from an earlier backup are now available; run the command again";
 
@@ -259,7 +259,7 @@ pub async fn create(
             Box::pin(groups::export_groups(&admin, regions.values().cloned().collect())).await?
         else {
             omissions.push(format!(
-                "the groups and queues of tenant {tenant}: upgrade all nodes to release 0.3.0"
+                "the groups and queues of tenant {tenant} (to include them, upgrade all nodes to release 0.3.0)"
             ));
             continue;
         };
@@ -472,7 +472,7 @@ impl<'a> StreamCopier<'a> {
         for entry in &earlier.packs {
             let index = archive.read_index(earlier.id, entry).await?.ok_or_else(|| {
                 BackupError::Damaged(format!(
-                    "a pack of {} cannot be read. {FULL_BACKUP_HINT}",
+                    "cannot read a backup file of stream {}. {FULL_BACKUP_HINT}",
                     earlier.qualified_name()
                 ))
             })?;

@@ -277,7 +277,7 @@ impl GroupRestore<'_> {
             }
             if Instant::now() >= deadline {
                 return Err(BackupError::Stalled(
-                    "the restored events have not reached that region".to_owned(),
+                    "timed out waiting for the restored events to reach the group's region".to_owned(),
                 ));
             }
             sleep(POLL_INTERVAL).await;

@@ -224,15 +224,15 @@ impl PackedBatch {
 /// Returns the byte offset at which a pack's index ends, given the pack's first bytes.
 pub(crate) fn index_end_byte(prefix: &[u8]) -> Result<usize, String> {
     let after_magic =
-        prefix.strip_prefix(MAGIC).ok_or("the file is not a pack that this release can read")?;
-    let length = after_magic.first_chunk().ok_or("the pack is truncated")?;
+        prefix.strip_prefix(MAGIC).ok_or("the file is not in a backup format that this release can read")?;
+    let length = after_magic.first_chunk().ok_or("the backup file is truncated")?;
     Ok(HEADER_BYTES + u32::from_le_bytes(*length) as usize)
 }
 
 /// Parses a pack's index from the pack's first bytes.
 pub(crate) fn parse_index(prefix: &[u8]) -> Result<PackIndex, String> {
-    let json = prefix.get(HEADER_BYTES..index_end_byte(prefix)?).ok_or("the pack is truncated")?;
-    serde_json::from_slice(json).map_err(|error| format!("cannot read the pack's index: {error}"))
+    let json = prefix.get(HEADER_BYTES..index_end_byte(prefix)?).ok_or("the backup file is truncated")?;
+    serde_json::from_slice(json).map_err(|error| format!("cannot read the backup file's index: {error}"))
 }
 
 impl Pack {
@@ -256,7 +256,7 @@ impl Pack {
                 true => {
                     let lacks_events = lane_progress.iter().any(|(segment, _)| segment.events > 0);
                     lacks_events
-                        .then(|| Err("the pack contains fewer events than its index lists".to_owned()))
+                        .then(|| Err("the backup file contains fewer events than its index lists".to_owned()))
                 }
                 false => Some(next_batch(&mut batches, &mut lane_progress)),
             };
@@ -272,19 +272,19 @@ fn next_batch(
     lane_progress: &mut [(LaneSegment, Offset)],
 ) -> Result<PackedBatch, String> {
     if batches.len() < BATCH_HEADER_BYTES {
-        return Err("the pack is truncated".to_owned());
+        return Err("the backup file is truncated".to_owned());
     }
     let (segment_index, hlc, length) =
         (batches.get_u32_le(), batches.get_u64_le(), batches.get_u32_le() as usize);
     if batches.len() < length {
-        return Err("the pack is truncated".to_owned());
+        return Err("the backup file is truncated".to_owned());
     }
     let bytes = batches.split_to(length);
     let view = BatchView::new(&bytes).map_err(|error| error.to_string())?;
     let (base_offset, event_count) = (view.base_offset(), u32::try_from(view.records_count()).unwrap_or(0));
     let (segment, next_offset) = lane_progress
         .get_mut(segment_index as usize)
-        .ok_or("the pack contains a batch of an unknown lane")?;
+        .ok_or("the backup file contains a batch that its index does not list")?;
     let batch = PackedBatch { lane: segment.lane, hlc: Hlc(hlc), base_offset, event_count, bytes };
     let events_left = segment.events.checked_sub(u64::from(event_count));
     match events_left.filter(|_| base_offset >= *next_offset && batch.end_offset() <= segment.next) {
@@ -293,7 +293,7 @@ fn next_batch(
             Ok(batch)
         }
         None => Err(format!(
-            "offset {base_offset} of partition {} does not match the pack's index",
+            "offset {base_offset} of partition {} does not match the backup file's index",
             segment.lane.partition
         )),
     }

@@ -171,12 +171,13 @@ impl RestoreTarget<'_> {
             match older_events.as_deref() {
                 None => {
                     let name = &region.name;
-                    return Ok(Some(format!("cannot check whether region {name} has events of the stream")));
+                    return Ok(Some(format!("cannot check whether region {name} still stores events of this stream")));
                 }
                 Some([older_events, ..]) => {
                     let (name, events) = (&region.name, older_events.events);
                     return Ok(Some(format!(
-                        "{events} events were deleted in this region, but region {name} still stores them"
+                        "region {name} still stores {events} events of the stream that were deleted in \
+                         this region"
                     )));
                 }
                 Some([]) => {}

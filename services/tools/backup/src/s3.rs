@@ -41,7 +41,7 @@ impl S3Settings {
             let sources = CREDENTIAL_SOURCES.map(|names| names.join(" with ")).join(", ");
             return Err(format!(
                 "no S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or configure a \
-                 role. One of these is required: {sources}"
+                 role. Accepted environment variables: {sources}"
             ));
         }
         let mut builder = AmazonS3Builder::new();

@@ -39,7 +39,7 @@ pub async fn read_usage(
     })?;
     if let Some(gap) = entry.omissions(0, &manifest.regions).next() {
         return Err(BackupError::Damaged(format!(
-            "cannot compute usage totals, because the backup is missing some usage: {gap}"
+            "cannot compute usage totals: the backup is missing {gap}"
         )));
     }
     visit_frames(&archive, entry, visit).await?;

@@ -94,7 +94,7 @@ pub async fn verify(
                         report.bytes += batch.bytes.len() as u64;
                         range_hasher.add(&batch);
                     }
-                    Err(reason) => findings.push(format!("pack {}: {reason}", number + 1)),
+                    Err(reason) => findings.push(format!("backup file {}: {reason}", number + 1)),
                 }
             }
             let (events, bytes) = (report.events, report.bytes);

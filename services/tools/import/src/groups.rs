@@ -151,9 +151,8 @@ impl GroupSync {
                 } else if is_behind && self.warned_lagging_groups.insert(key) {
                     context.warn(format!(
                         "group {name} resumes at the earliest retained event of stream {stream}, because \
-                         some of the group's unread events were already deleted. Configure the group's \
-                         members with auto.offset.reset=earliest, in case more events are deleted before \
-                         they start"
+                         some of its unread events were already deleted. Set auto.offset.reset=earliest \
+                         on its consumers, in case more events are deleted before they start"
                     ));
                 }
             }

@@ -364,10 +364,11 @@ impl Import {
 
 fn deleted_topic_message(topic: &str, uncopied_count: u64) -> String {
     let detail = match uncopied_count {
-        0 => "all of the topic's known events were copied and remain in the stream".to_owned(),
+        0 => "all events that the import had seen were copied and remain in the stream".to_owned(),
         _ => {
             format!(
-                "{uncopied_count} of the topic's known offsets were not copied; the copied events remain in the stream"
+                "{uncopied_count} offsets that the import had seen were not copied; the copied events \
+                 remain in the stream"
             )
         }
     };
@@ -472,7 +473,7 @@ mod tests {
     #[test]
     fn reports_uncopied_offsets_of_deleted_topic() {
         assert!(
-            deleted_topic_message("t", 7).contains("7 of the topic's known offsets")
+            deleted_topic_message("t", 7).contains("7 offsets that the import had seen")
                 && !deleted_topic_message("t", 7).contains("were copied and remain")
         );
         assert!(deleted_topic_message("t", 0).contains("were copied and remain"));

@@ -129,7 +129,7 @@ impl Journal {
                 Item::Event(event) if event.lane.origin != origin => {}
                 Item::Gap(gap) if gap.lane.origin != origin => {}
                 Item::Mark(mark) if mark.cursor.next(origin, Partition(0)) <= reader.next_offset => {}
-                _ => return Err(corrupt_state_error("some of the state was deleted")),
+                _ => return Err(corrupt_state_error("some of its events were deleted")),
             }
         }
         Ok(())

@@ -387,9 +387,9 @@ impl PartitionCopier {
             if batch.first.0 != event_number && first_mixed_offset.is_none() {
                 first_mixed_offset = Some(Offset(event_number));
                 self.context.warn(format!(
-                    "other clients are publishing to stream {} while {} still receives events. Order \
-                     between the two sources is not preserved. If you switch a group to Meridian from \
-                     now on, the group will receive some events twice",
+                    "stream {} is receiving events both from other clients and from Kafka ({}). Order \
+                     between the two sources is not preserved. Any group that you switch to Meridian \
+                     from now on will receive some events twice",
                     self.stream, self.topic_partition
                 ));
             }

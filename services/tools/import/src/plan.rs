@@ -296,8 +296,8 @@ impl Planner {
         let is_destination =
             plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster_uuid);
         if is_destination && name == plan.topic {
-            return Err("the topic is a stream of the destination cluster, so it cannot be imported; point \
-                 --bootstrap-server at a Kafka broker"
+            return Err("cannot import a stream into itself: --bootstrap-server points at the destination Meridian \
+             cluster; specify a Kafka broker"
                 .to_owned());
         }
         if plan.partitions > PARTITIONS {
@@ -338,10 +338,9 @@ fn share_group_warning(groups: &[Group]) -> Option<String> {
         groups.iter().filter(|group| group.is_share).map(|group| group.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "share groups are not imported: {}. On Meridian, these groups would receive all events \
-             again. If a share group consumes these topics, let it finish in Kafka. Then run `meridian \
-             queue create STREAM GROUP --from end` before you start the group or any publisher on \
-             Meridian",
+            "share groups are not imported ({}), so they would receive all events again on Meridian. To \
+             avoid this, let each group finish these topics in Kafka. Then run `meridian queue create \
+             STREAM GROUP --from end` before you start the group or any publisher on Meridian",
             names.join(", ")
         )
     })

@@ -160,7 +160,7 @@ pub(crate) async fn read_tail(
     }
     search.to_copied_tail(end_offset, recorded_count, assume_import_only).ok_or_else(|| {
         let hint = match search.lowest_retained_offset {
-            None => "If only imports have published to the stream, resume with --assume-import-only. ",
+            None => "If no other client has published to the stream, resume with --assume-import-only. ",
             Some(_) => "",
         };
         ImportError::Input(format!(

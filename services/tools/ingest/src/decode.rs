@@ -100,7 +100,7 @@ impl Read for Transcoder {
             let (result, _) = self.decoder.decode_to_string_without_replacement(raw, &mut text, self.is_eof);
             if result != DecoderResult::InputEmpty {
                 return Err(io::Error::other(format!(
-                    "the input starts as {} but contains invalid bytes",
+                    "the input was detected as {} but contains invalid bytes",
                     self.encoding_name
                 )));
             }
@@ -171,7 +171,7 @@ mod tests {
             read(&truncated)
                 .unwrap_err()
                 .to_string()
-                .contains("starts as UTF-16LE but contains invalid bytes")
+                .contains("detected as UTF-16LE but contains invalid bytes")
         );
     }
 

@@ -273,7 +273,7 @@ impl ValueSplitter {
     fn need_more(&mut self) -> SplitResult {
         if self.buffer.len() > self.max_value_bytes {
             let reason = format!(
-                "value is larger than {} bytes, which exceeds the event size limit",
+                "the JSON value is too large for an event: it exceeds {} bytes",
                 self.max_value_bytes
             );
             return SplitResult::Invalid(SyntaxError { line: self.line, reason, is_line_delimited: false });

@@ -123,7 +123,7 @@ func (r *accountResource) saveHome(ctx context.Context, plan *accountModel, prio
 	home := &v1.HomeTenant{Principal: plan.Principal.ValueString(), Tenant: plan.HomeTenant.ValueString()}
 	supported, err := r.supports(ctx, homeTenantLevel)
 	if err == nil && !supported {
-		diags.AddAttributeWarning(path.Root("home_tenant"), "The cluster is too old for home tenants",
+		diags.AddAttributeWarning(path.Root("home_tenant"), "The cluster's version does not support home_tenant",
 			"Upgrade all nodes and apply again. Until then, do not grant "+home.GetPrincipal()+" a role in a second tenant.")
 		return
 	}
@@ -201,7 +201,7 @@ func (r *accountResource) Update(ctx context.Context, req resource.UpdateRequest
 		return
 	}
 	if supported, err := r.supports(ctx, homeTenantLevel); err == nil && !supported && plan.Description.ValueString() == "" && !plan.Description.Equal(state.Description) {
-		resp.Diagnostics.AddAttributeWarning(path.Root("description"), "The cluster is too old to remove a description", "Upgrade all nodes and apply again.")
+		resp.Diagnostics.AddAttributeWarning(path.Root("description"), "The cluster's version does not support removing a description", "Upgrade all nodes and apply again.")
 	}
 	r.saveHome(ctx, &plan, state.HomeTenant, &resp.Diagnostics)
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)

@@ -64,7 +64,7 @@ var settingNames = strings.NewReplacer(
 	"Settings.Tenant", "`tenant` in the provider block",
 	"Settings.CAFile", "`tls_ca` in the provider block",
 	"Cluster and Endpoints are", "`cluster` and `endpoints` are",
-	"Region chooses", "`region` chooses",
+	"combine Region", "combine `region`",
 	"in Endpoints", "in `endpoints`",
 	"leave Region out", "leave `region` out",
 	"APIKeyFile", "`api_key_file`", "APIKey", "`api_key`", "CAFile", "`tls_ca`", "CertFile", "`tls_cert`", "KeyFile", "`tls_key`",

@@ -103,7 +103,7 @@ func (r *keyResource) ValidateConfig(ctx context.Context, req resource.ValidateC
 		}
 	}
 	if known != 1 && !unknown {
-		resp.Diagnostics.AddError("The API key's secret needs exactly one destination", "Set exactly one of `file`, `command` and `store_in_state = true`.")
+		resp.Diagnostics.AddError("Choose one place to store the API key's secret", "Set exactly one of `file`, `command` and `store_in_state = true`.")
 	}
 	lifetime, lifetimeErr := parseDuration(config.ExpiresIn.ValueString())
 	renewBefore, renewErr := parseDuration(config.RenewBefore.ValueString())

@@ -177,7 +177,7 @@ func (m *organisationModel) put(ctx context.Context, c *clusterClient, before *o
 				return err
 			}
 		case hasReason(err, meridian.ReasonCatalogRefused) && hasWaited:
-			return withAdvice(err, "If this apply also removes the tenant from the other organisation, that step did not finish in time; apply again.")
+			return withAdvice(err, "If you are moving the tenant between organisations, the old organisation did not release it in time; apply again.")
 		case hasReason(err, meridian.ReasonCatalogRefused) && !hasRepeated:
 			// The other organisation may have released the tenant between the rejection and the listing.
 			hasRepeated = true

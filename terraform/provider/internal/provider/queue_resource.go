@@ -143,7 +143,7 @@ func (r *queueResource) Create(ctx context.Context, req resource.CreateRequest, 
 			return err
 		}
 		if created, err = r.group(ctx, &plan.GroupFields); err == nil && created == nil {
-			err = fmt.Errorf("another client deleted the queue immediately after its creation, or a different region responded")
+			err = fmt.Errorf("the queue was created but cannot be found. Either another client deleted it, or a node in a different region responded")
 		}
 		return err
 	})

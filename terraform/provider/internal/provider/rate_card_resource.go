@@ -124,7 +124,7 @@ func (m *rateCardModel) put(ctx context.Context, c *clusterClient, before *rateC
 func (m *rateCardModel) remove(ctx context.Context, c *clusterClient) error {
 	_, err := c.billing.DeleteRateCard(ctx, &v1.DeleteRateCardRequest{Name: m.key()})
 	if hasReason(err, meridian.ReasonCatalogRefused) {
-		return withAdvice(err, "Terraform deletes a card before it updates the organisations that use it. "+
+		return withAdvice(err, "Terraform tries to delete a rate card before it updates the organisations that use the card. "+
 			"Add `lifecycle { create_before_destroy = true }` to the card, or keep the card for one more apply.")
 	}
 	return err

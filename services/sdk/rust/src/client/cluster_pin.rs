@@ -30,7 +30,8 @@ impl ClusterPin {
             .is_some_and(|pinned_id| is_split_brain(pinned_id.as_bytes(), received_id.as_bytes()))
         {
             return Err(Status::unavailable(
-                "split brain: the node belongs to a separately bootstrapped cluster with the same UUID",
+                "split brain: this node and the node contacted earlier belong to two clusters that were \
+                 bootstrapped separately with the same UUID",
             ));
         }
         *pinned_id = Some(received_id.clone());

@@ -643,7 +643,7 @@ fn ambiguous_tenant_error(identity: &v1::WhoAmIResponse) -> SdkError {
     let tenants: BTreeSet<&str> = tenants.collect();
     let tenant_names: Vec<&str> = tenants.into_iter().collect();
     let message = format!(
-        "{} has access to several tenants; specify one of {}",
+        "principal {} has access to several tenants; specify one of {}",
         identity.principal,
         tenant_names.join(", ")
     );

@@ -38,8 +38,8 @@ pub enum ConsumeError {
     Client(#[from] SdkError),
     /// Offsets are missing, and the server did not report a gap for them.
     #[error(
-        "missing offsets in lane {lane}: expected offset {expected}, received {found}. No events were \
-         skipped; resume from the last cursor and run `meridian verify`"
+        "the node sent offset {found} of lane {lane}, but offset {expected} was next. The consumer \
+         stopped without skipping any events. Resume from the last cursor, and run `meridian verify`"
     )]
     Hole {
         /// The affected lane.
@@ -61,8 +61,9 @@ pub enum ConsumeError {
     },
     /// The position belongs to a different stream, for example because the stream was deleted and recreated.
     #[error(
-        "the position belongs to stream {expected}, but the requested stream has id {found}. Either the \
-         cursor is for another stream, or the stream was deleted and created again. Read from `start`"
+        "cannot resume from this cursor: it is for stream id {expected}, but the stream has id {found}. \
+         Either the stream was deleted and created again, or the cursor is for another stream. Read from \
+         `start`"
     )]
     OtherStream {
         /// The id of the stream that the position belongs to.
@@ -475,7 +476,8 @@ impl Consumer {
                 {
                     // A node of 0.1.0 does not support deleted streams, and serves the current stream of that name.
                     let text = format!(
-                        "the subscription is for stream {stream}, expected the deleted stream {deleted_stream}"
+                        "requested the deleted stream with id {deleted_stream}, but the node returned \
+                         the stream with id {stream}"
                     );
                     return Err(ConsumeError::Protocol(text));
                 }
@@ -528,8 +530,8 @@ impl Consumer {
                     (records.info().events, records.clone().next().map(|r| r.offset));
                 if events != batch.events || first_offset != Some(base_offset) {
                     return Err(ConsumeError::Protocol(format!(
-                        "the batch does not match its description: expected {} events from offset {base_offset} \
-                         in lane {lane}, but received {events} events from offset {}",
+                        "expected a batch of {} events from offset {base_offset} in lane {lane}, but \
+                         received {events} events from offset {}",
                         batch.events,
                         first_offset.unwrap_or_default(),
                     )));

@@ -131,7 +131,7 @@ impl GroupConsumer {
                 Some(GroupItem::Event(event)) => return Ok(Some(event)),
                 Some(GroupItem::Gap(gap)) => {
                     let (first, next) = (gap.first.0, gap.next.0);
-                    tracing::warn!(lane = %gap.lane, first, next, reason = gap.reason, "skipping a gap: no reachable region stores these events");
+                    tracing::warn!(lane = %gap.lane, first, next, reason = gap.reason, "skipping events that are not stored in any reachable region");
                 }
                 Some(GroupItem::Revoking(_)) => {}
                 None => return Ok(None),

@@ -28,8 +28,8 @@ pub enum GroupError {
     /// [`GroupOptions::max_handling`](crate::GroupOptions::max_handling), so its partitions were reassigned. Requesting
     /// the next event rejoins the group.
     #[error(
-        "the application did not request an event for {:.1} s, so this member's partitions were \
-         reassigned; process events faster, or increase `max_handling`",
+        "this member's partitions were reassigned because the application did not poll for {:.1} s; \
+         process events faster, or increase `max_handling`",
         allowed.as_secs_f64()
     )]
     HandledTooLong {

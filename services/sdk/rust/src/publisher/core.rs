@@ -750,7 +750,7 @@ fn parse_ack(published: &PublishedBatch, partition: usize, events: u32) -> Resul
     }
     if published.events != events {
         return Err(format!(
-            "a batch of {events} events was acknowledged with a count of {}",
+            "sent a batch of {events} events, but the node acknowledged {} events",
             published.events
         ));
     }

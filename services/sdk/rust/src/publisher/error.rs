@@ -38,7 +38,7 @@ pub enum PublishError {
     /// The producer session expired on the server. An event that had already been sent may have been stored.
     #[error(
         "the producer session for partition {partition} has expired ({message}). Some events may already \
-         be stored: read the end of the lane before you publish them again"
+         be stored: check the partition's latest events before you publish them again"
     )]
     ProducerExpired {
         /// The affected partition.
@@ -60,7 +60,7 @@ pub enum PublishError {
     /// has lost state.
     #[error(
         "unexpected sequence number for partition {partition} ({message}). Some events may already be \
-         stored: read the end of the lane before you publish them again"
+         stored: check the partition's latest events before you publish them again"
     )]
     OutOfSequence {
         /// The affected partition.

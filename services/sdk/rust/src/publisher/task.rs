@@ -365,7 +365,7 @@ impl Shared {
         let (now, client) = (shell::now(), regions.client());
         tracing::warn!(
             endpoints = client.endpoints(),
-            "the previous region is unavailable; failing over to the region at these endpoints"
+            "failing over to another region because the current region is unavailable"
         );
         let never_connected = self.wakers.remove_all();
         {

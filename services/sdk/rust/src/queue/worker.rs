@@ -178,7 +178,7 @@ impl QueueWorker {
                 settle_result = await_optional(&mut settle_call) => match settle_result {
                     Ok(lost) => Input::Settled { lost },
                     Err(error) => {
-                        tracing::warn!(queue = self.queue, %error, "failed to report the results of events to the queue");
+                        tracing::warn!(queue = self.queue, %error, "failed to send acknowledgements, retries or rejections to the queue");
                         Input::SettleFailed
                     }
                 },

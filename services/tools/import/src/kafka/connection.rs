@@ -171,7 +171,8 @@ impl Connection {
         }
         let verification_error = || {
             ImportError::Rejected(format!(
-                "{address} failed {name} server verification: the broker did not prove that it knows the password"
+                "cannot trust broker {address}: during {name} authentication, it did not prove that it \
+                 knows the password"
             ))
         };
         let nonce = Uuid::new_v4().simple().to_string();

@@ -106,5 +106,5 @@ fn events_published_to_deleted_stream_are_retained_until_recovered() {
     });
     let _ = cluster
         .cli(&["stream", "forget", &id, "--region", "us"])
-        .failed_with(&["cannot find a deleted stream with id"]);
+        .failed_with(&["no deleted stream with id"]);
 }

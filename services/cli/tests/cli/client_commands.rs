@@ -573,7 +573,7 @@ fn until_caught_up_times_out_without_majority() {
     server.set_faults(Faults { never_caught_up: true, ..Faults::default() });
     let output = run_against(&server, &["consume", "s", "--until-caught-up", "--timeout", "1s"]);
     assert_eq!((exit_code(&output), stdout(&output).as_str()), (4, "1\n2\n3\n"), "{}", stderr(&output));
-    assert!(stderr(&output).contains("and the stream may have more events"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("but the stream may have more events"), "{}", stderr(&output));
 }
 
 #[test]

@@ -221,7 +221,7 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     new_operator.assert_exit(
         &format!("backup restore {backups} --region us"),
         0,
-        "commitments and credits continue",
+        "commitments and credits carry over",
     );
     assert_eq!(new_operator.run_json(seal)["sealed"][0]["number"], "INV-000002");
     assert_eq!(new_operator.run_json("invoice replay INV-000002")["same"], true);

@@ -302,7 +302,7 @@ async fn does_not_seal_unmirrored_usage() {
         wait_until("us writes usage", async || frames().await > frames_before).await;
     }
     let error = assert_reason(caller.seal_early(&month, "acme").await, Reason::NotReady, "eu is away");
-    assert!(error.message.contains("only us has all"), "{error}");
+    assert!(error.message.contains("is complete only in region us"), "{error}");
     assert_eq!(rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices, []);
 
     eu.restart().await;

@@ -127,7 +127,7 @@ async fn handshake_failures_are_explained_immediately() {
         (
             valid_proxy.endpoint(),
             trusting(&other_ca),
-            "is signed by an unknown CA, which is not among the CAs in",
+            "is signed by an unknown CA (checked against the CAs in",
         ),
         (valid_proxy.endpoint(), TlsOptions::default(), "--tls-ca"),
         (wrong_host.endpoint(), trusting(&ca), "is for db.example, not for 127.0.0.1"),

@@ -35,8 +35,8 @@ pub struct Args {
     /// milliseconds). If you give a time, events before that time are not printed. Times without a zone offset are UTC.
     #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_start_position, allow_hyphen_values = true)]
     from: StartFrom,
-    /// Skip events older than this time, regardless of the start position. Use this option to combine a cursor with a
-    /// time.
+    /// Skip events older than this time, wherever reading starts. A cursor does not remember the time given to
+    /// `--from`, so pass that time here when you resume from the cursor.
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp, allow_hyphen_values = true)]
     not_before: Option<Timestamp>,
     /// Print the latest stored event for each key, like a compacted topic, and then print new events as they arrive. An
@@ -50,25 +50,24 @@ pub struct Args {
         "not_before", "latest_by_key", "deleted", "until_latest", "print_cursor",
     ])]
     group: Option<String>,
-    /// Stable name for this member, such as its pod name (static membership). The next process with the same name gets
-    /// the same partitions.
+    /// Stable name for this member, such as its pod name (static membership). A member that restarts with the same name
+    /// gets the same partitions.
     #[arg(long, visible_alias = "instance-id", value_name = "NAME", requires = "group")]
     instance: Option<String>,
     /// Scope of the group: `region` (the default for a new group) or `global`; see `group create`. Fails if the group
     /// already exists with a different scope.
     #[arg(long, value_enum, requires = "group")]
     scope: Option<Scope>,
-    /// Read the leftover events of a deleted stream. A disconnected region accepted these events before it learned of
-    /// the deletion. Get the ID from `stream list --deleted`.
+    /// Read the leftover events of the deleted stream with this ID (see `stream list --deleted`). Leftover events were
+    /// published in a disconnected region that had not yet received the deletion.
     #[arg(long, value_name = "ID", conflicts_with = "until_latest")]
     deleted: Option<u64>,
     /// Exit after reading all events stored in the region. With `--group`, exit once the group has processed all events
     /// that were stored before this command started.
     #[arg(long)]
     until_caught_up: bool,
-    /// Exit after reading every event that this region acknowledged before the command started. The shard leaders
-    /// confirm the end offsets. Events from other regions are included if they were mirrored before the command
-    /// started.
+    /// Exit after reading every event that this region acknowledged before the command started, as confirmed by the
+    /// shard leaders. Events from other regions are included if they were already mirrored at that time.
     #[arg(long, conflicts_with = "until_caught_up")]
     until_latest: bool,
     /// Print each event as a JSON object with partition, origin, offset, hlc, timestamp, key, value and headers.

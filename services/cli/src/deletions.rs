@@ -109,7 +109,7 @@ async fn find_deletion(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
     let deletions = admin.list_deletions().await?;
     deletions.into_iter().find(|deletion| deleted_stream_id(deletion).0 == id).ok_or_else(|| {
         Failure::input(format!(
-            "cannot find a deleted stream with id {id} and remaining events; see `meridian stream list --deleted`"
+            "no deleted stream with id {id} has leftover events; see `meridian stream list --deleted`"
         ))
     })
 }
@@ -204,7 +204,7 @@ impl RecoveryProgress {
         for stray in strays.iter().filter(|stray| stray.first < stray.next) {
             let lane = stray.lane.as_ref().map(Lane::try_from).and_then(Result::ok);
             let lane = lane.ok_or_else(|| {
-                Failure::input("invalid response from the node: an event range has no lane")
+                Failure::input("invalid response from the node: a range of events is missing its partition and origin region")
             })?;
             end_offsets.insert(lane, Offset(stray.next));
         }

@@ -76,9 +76,9 @@ pub struct Add {
     /// Address that clients connect to: http://HOST:PORT.
     #[arg(long, value_name = "URL")]
     client: Option<String>,
-    /// Old node to replace because its disk is lost or permanently abandoned. Both nodes must be in the same region.
-    /// After the new node joins, the old node is drained and removed automatically. If you replace a majority of a
-    /// region's nodes, the region is restored as a new incarnation.
+    /// Node that the new node replaces, for example after a disk failure. Both nodes must be in the same region. After
+    /// the new node joins, the old node is drained and removed automatically. Replacing a majority of a region's nodes
+    /// restores the region (see `region restore`).
     #[arg(long, value_name = "NODE")]
     replaces: Option<NodeArg>,
     /// How long to wait for a node to respond.
@@ -219,7 +219,7 @@ fn drain_status(id: NodeId, node: &str, shards: &[Shard]) -> WaitStatus {
     match (replicas, changing_shards) {
         (0, 0) => WaitStatus::Settled,
         (0, changing_shards) => WaitStatus::Waiting(format!(
-            "{} still changing replicas",
+            "waiting for replica changes to finish on {}",
             human::pluralise(changing_shards, "shard")
         )),
         (replicas, _) => {
@@ -264,8 +264,7 @@ async fn add(args: Add) -> Outcome {
         );
     } else {
         eprintln!(
-            "node {node} is already a member of region {region}; the cluster now has the addresses that \
-             you specified for the node"
+            "node {node} is already a member of region {region}; its addresses are set to the ones you specified"
         );
     }
     Ok(Exit::Ok)
@@ -513,7 +512,7 @@ mod tests {
         let all_shards =
             [shard(&[1, 2], None, true), shard(&[1], Some(2), false), shard(&[1, 3], None, false)];
         assert_eq!(status(&all_shards), waiting("2 replicas left on node us-2 (2)"));
-        assert_eq!(status(&[shard(&[1, 3], None, true)]), waiting("1 shard still changing replicas"));
+        assert_eq!(status(&[shard(&[1, 3], None, true)]), waiting("waiting for replica changes to finish on 1 shard"));
         assert_eq!(status(&all_shards[2..]), WaitStatus::Settled);
     }
 }

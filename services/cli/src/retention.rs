@@ -246,8 +246,8 @@ fn disk_full_warning(region: &str, full_at_ms: u64) -> String {
     let timestamp_text = timestamp::format_utc(full_at_ms);
     let day_ms = timestamp_text.split('T').next().unwrap_or_default();
     format!(
-        "a disk in region {region} will be full on {day_ms} at the current growth rate. This retention \
-         deletes no events before that date"
+        "a disk in region {region} will be full on {day_ms} at the current growth rate, before this \
+         retention setting deletes any events"
     )
 }
 
@@ -325,7 +325,7 @@ pub async fn trim(args: Trim) -> Outcome {
         TrimPoint::Cursor(_) => "before that cursor".to_owned(),
     };
     let Some(losses) = describe_losses(&preview) else {
-        eprintln!("stream {} has no complete batch {cutoff_text}, so there is nothing to trim", args.stream);
+        eprintln!("nothing to trim: only whole batches are deleted, and stream {} has no complete batch {cutoff_text}", args.stream);
         return Ok(Exit::Ok);
     };
     if args.dry_run {
@@ -352,8 +352,8 @@ fn check_cursor_in_range(cursor: &Cursor, responses: &[GetRetentionResponse]) ->
     }
     match cursor.lanes().find(|(lane, next)| *next > end_offsets.next(lane.origin, lane.partition)) {
         Some((lane, next)) => Err(Failure::input(format!(
-            "cannot trim beyond the end of the stream: the cursor is at offset {next} of lane {lane}, \
-             which no region has reached"
+            "cannot trim beyond the end of the stream: the cursor points to offset {next}, which no \
+             region has reached (lane {lane})"
         ))),
         None => Ok(()),
     }

@@ -26,8 +26,7 @@ const MOVE_START_TIMEOUT: Duration = Duration::from_secs(15);
 /// Shard commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// List a region's own shards and the shards that it mirrors from other regions. The data comes from one node in
-    /// the region.
+    /// List a region's own shards and the shards that it mirrors from other regions, as reported by one of its nodes.
     List(List),
     /// Move a replica to another node in the same region. Returns when the move is scheduled; `shard list` shows the
     /// progress. Safe to repeat.
@@ -225,7 +224,7 @@ fn resolve_shard(topology: &GetTopologyResponse, origin: &str, number: u16) -> R
         }),
         _ => Err(Failure {
             exit: Exit::Rejected,
-            message: format!("region {origin} has an ID ({}) or incarnation that is out of range", row.id),
+            message: format!("invalid response from the node: the ID ({}) or incarnation number of region {origin} is out of range", row.id),
         }),
     }
 }

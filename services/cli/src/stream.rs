@@ -42,11 +42,11 @@ pub enum Command {
     /// still stored.
     #[command(visible_alias = "retention")]
     Explain(retention::Explain),
-    /// Republish the leftover events of a deleted stream. A disconnected region accepted these events before it learned
-    /// of the deletion.
+    /// Republish the leftover events of a deleted stream. Leftover events were published in a disconnected region that
+    /// had not yet received the deletion.
     Recover(deletions::Recover),
-    /// Discard the leftover events of a deleted stream. A disconnected region accepted these events before it learned
-    /// of the deletion.
+    /// Discard the leftover events of a deleted stream. Leftover events were published in a disconnected region that
+    /// had not yet received the deletion.
     #[command(visible_alias = "discard")]
     Forget(deletions::Forget),
 }
@@ -109,8 +109,8 @@ pub struct Get {
 /// Arguments for `stream list`.
 #[derive(Debug, Args)]
 pub struct List {
-    /// List deleted streams that have leftover events. A disconnected region accepted these events before it learned of
-    /// the deletion.
+    /// List deleted streams that have leftover events. Leftover events were published in a disconnected region that had
+    /// not yet received the deletion.
     #[arg(long)]
     deleted: bool,
     /// Print JSON.
@@ -242,8 +242,8 @@ async fn delete(args: Delete) -> Outcome {
         delete_response => suggest::for_stream(&admin, &args.stream, delete_response).await?,
     };
     eprintln!("deleted stream {}", args.stream);
-    let consequence = "until a node confirms the change, that node still accepts events for the stream and retains them \
-     separately (see `meridian stream list --deleted`)";
+    let consequence = "an unconfirmed node still accepts events for the deleted stream. To find those events, run \
+     `meridian stream list --deleted`";
     warn_unconfirmed(&delete_response.unheard, consequence, &args.target, &admin).await;
     Ok(Exit::Ok)
 }
@@ -288,7 +288,7 @@ async fn create(args: Create) -> Outcome {
     let response = admin.create(&args.stream, settings).await?;
     warn_unconfirmed(
         &response.unheard,
-        "until a node confirms the change, that node may reject events for the stream",
+        "an unconfirmed node may reject events for the new stream",
         &args.target,
         &admin,
     )
@@ -315,9 +315,9 @@ async fn create(args: Create) -> Outcome {
 fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
     let stream = name.strip_prefix(region)?.strip_prefix('.').filter(|stream| !stream.is_empty())?;
     Some(format!(
-        "stream {name} hides the Kafka topic of the same name. If region {region} publishes to a stream \
-         named {stream}, Kafka consumers in other regions need that topic and will miss the events. \
-         Delete stream {name} and choose a name that does not start with \"{region}.\""
+        "stream {name} hides the Kafka topic through which other regions read stream {stream} from \
+         region {region}. If {region} publishes to {stream}, Kafka consumers in other regions will miss \
+         the events. Delete stream {name} and choose a name that does not start with \"{region}.\""
     ))
 }
 
@@ -467,7 +467,8 @@ impl StreamRow {
             return Ok(());
         }
         let message = format!(
-            "stream {} is not protected: the node is too old for deletion protection; upgrade the cluster",
+            "cannot enable deletion protection for stream {}: the node's version does not support it; \
+             upgrade the cluster",
             self.name
         );
         Err(Failure { exit: Exit::Rejected, message })

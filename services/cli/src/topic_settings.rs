@@ -9,8 +9,8 @@ use meridian_types::settings::{CleanupPolicy, MaxMessageBytes, Setting};
 /// The event size limit and the cleanup policy.
 #[derive(Debug, Args)]
 pub struct TopicSettings {
-    /// Raise the event size limit from 1 MiB to this size, such as 5MiB. At most 8MiB. The size also limits the batches
-    /// of Kafka producers; a size below 1 MiB affects only them.
+    /// Maximum size of an event, such as 5MiB. Default: 1MiB; at most 8MiB. For Kafka producers, this also limits the
+    /// batch size. A value below 1MiB applies only to Kafka producers.
     #[arg(long, value_name = "SIZE", value_parser = parse_message_bytes)]
     max_message_bytes: Option<u64>,
     /// Kafka's cleanup policy: `delete`, `compact` or `compact,delete`. With `compact`, Kafka producers must set a key.

@@ -20,12 +20,12 @@ use crate::overview::OverviewClient;
 /// Subcommands of `meridian transaction`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// List Kafka transactions that block readers or were skipped, including skipped transactions that were later
-    /// committed. With --region, list only the transactions that affect readers in that region.
+    /// List Kafka transactions that are blocking readers or have been skipped. Skipped transactions are listed even if
+    /// they were committed later. With --region, list only the transactions that affect readers in that region.
     List(List),
-    /// Skip a stream's stalled transactions to unblock the readers in one region. These readers miss the skipped
-    /// events, even if the origin region committed the transactions. Meridian clients receive a gap; Kafka consumers
-    /// are not notified.
+    /// Skip a stream's stalled Kafka transactions to unblock the readers in one region. These readers never receive the
+    /// skipped events, even if the transactions were committed. Meridian clients are notified of the gap; Kafka
+    /// consumers are not.
     Skip(Skip),
 }
 
@@ -74,7 +74,7 @@ pub struct Skip {
 /// The automatic skip option of `stream create` and `stream update`.
 #[derive(Debug, Args)]
 pub struct SkipStalledArgs {
-    /// How long a Kafka transaction from an unreachable region can block readers before it is skipped automatically
+    /// Automatically skip a Kafka transaction from an unreachable region after it has blocked readers for this long
     /// (see `transaction skip`). At least 5s, or `never`. Default for a new stream: `never`.
     #[arg(long, value_name = "TIME", value_parser = parse_skip_after)]
     skip_stalled_transactions_after: Option<Duration>,

@@ -66,8 +66,8 @@ async fn load_ledger(
     .map_err(to_failure)?;
     result.map_err(|OutOfOrderError { origin, later }| {
         to_failure(BackupError::Damaged(format!(
-            "the backup's usage frames are out of order ({origin} follows {later}); run `meridian backup \
-             verify`, or select another backup with --backup"
+            "the usage records in the backup are out of order (origin {origin} follows origin {later}); \
+             run `meridian backup verify`, or select another backup with --backup"
         )))
     })?;
     Ok((ledger, Month::of(created_at)))

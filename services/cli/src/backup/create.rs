@@ -113,15 +113,14 @@ fn print_warnings(
     }
     for (region, streams) in retained_in_other_regions {
         eprintln!(
-            "meridian: some events in region {region} are not in this backup: {}. To include them, \
-             create a backup with `--full --region {region}`",
+            "meridian: region {region} stores events that are not in this backup, in these streams: {}. \
+             To include them, create a backup with `--full --region {region}`",
             format_streams(streams)
         );
     }
     for region in unreachable_regions {
         eprintln!(
-            "meridian: cannot check region {region} for events that are not in this backup: the region \
-             did not respond"
+            "meridian: region {region} did not respond, so it may store events that are not in this backup"
         );
     }
 }

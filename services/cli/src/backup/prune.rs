@@ -20,7 +20,7 @@ pub struct Args {
     /// Keep the last N complete backups.
     #[arg(long, value_name = "N", value_parser = parse_keep_last)]
     keep_last: Option<NonZeroUsize>,
-    /// Keep the backups started within this period, such as 30d, counting back from the latest backup. If you also pass
+    /// Keep the backups that are at most this much older than the latest backup, such as 30d. If you also pass
     /// --keep-last, a backup is kept if it matches either option.
     #[arg(long, value_name = "TIME", value_parser = human::parse_time)]
     keep_within: Option<Duration>,

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use super::{LocationOutputArgs, RegionArgs, print_missing, progress_printer, to_failure};
 use crate::{retention, stream};
 
-const METERING_RESTART_NOTICE: &str = "metering restarts from zero: run `meridian backup usage` and `meridian backup invoices` to see \
-     earlier usage and invoices";
+const METERING_RESTART_NOTICE: &str = "usage metering restarts from zero in this cluster. To see earlier usage and invoices, run `meridian \
+ backup usage` and `meridian backup invoices`";
 
 /// Arguments for `backup restore`.
 #[derive(Debug, clap::Args)]
@@ -142,12 +142,12 @@ pub async fn run(args: Args) -> Outcome {
         let invoiced_notice =
             format!("{} is already invoiced through {}", human::escape(organisation), human::escape(month));
         if *carried_over {
-            eprintln!("{invoiced_notice}; its commitments and credits continue from there");
+            eprintln!("{invoiced_notice}; its spending commitments and credits carry over");
         } else {
             eprintln!(
-                "warning: {invoiced_notice}, but its balance was not restored. Either the organisation does not \
-                 exist in this cluster, or this cluster has already invoiced it. To avoid billing twice, \
-                 compare the draft invoices with `meridian backup invoices` before sealing"
+                "warning: {invoiced_notice}, but its balance was not restored: the organisation is \
+                 missing from this cluster or was already invoiced here. To avoid billing twice, compare \
+                 the draft invoices with `meridian backup invoices` before you seal them"
             );
         }
     }
@@ -306,12 +306,12 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
     let has_conflict = plan.streams.iter().any(|stream| matches!(stream.state, StreamState::Conflict(_)));
     let message = match (has_conflict && !skip_conflicts, plan.streams.len()) {
         (true, 1) => {
-            "the restore would fail without changing anything; use --stream and --as to restore the stream \
-         under another name"
+            "the stream cannot be restored, so the restore would fail; use --stream and --as to restore \
+             the stream under another name"
         }
         (true, _) => {
-            "some streams cannot be restored, so the restore would fail without changing anything; add \
-             --missing-only to restore the others"
+            "some streams cannot be restored, so nothing would be restored; add --missing-only to \
+             restore the others"
         }
         (false, _) => "some streams cannot be restored; the others would be restored",
     };

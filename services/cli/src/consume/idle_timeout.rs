@@ -45,7 +45,7 @@ fn timeout_failure(quotas: &[v1::QuotaStanding], idle_time: Duration) -> Failure
         // cannot confirm the end of the stream.
         None => (
             Exit::Unreachable,
-            "and the stream may have more events. Check `meridian node list` for nodes that are down, \
+            "but the stream may have more events. Check `meridian node list` for nodes that are down, \
              and `meridian quota list` for an egress quota"
                 .to_owned(),
         ),

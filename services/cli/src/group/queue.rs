@@ -68,7 +68,7 @@ impl QueueView {
             let dropped = Tone::Warning.paint(&dropped);
             page.line(format_args!(
                 "lost:         {dropped} never processed (deleted by retention or a trim, or part of a \
-                 skipped transaction). The count can be too high if the stream has transactions"
+                 skipped transaction). This may be an overestimate if the stream has transactions"
             ));
         }
         if self.lost > self.dropped {

@@ -63,8 +63,8 @@ pub struct Args {
     /// Continue even if Kafka has deleted events that were not yet copied. The missing offsets are reported.
     #[arg(long)]
     skip_dropped: bool,
-    /// Confirm that the streams contain only imported events. You need this option to resume an import that was killed,
-    /// if retention or a trim has since deleted the imported events.
+    /// Confirm that only the import has written to the streams. Required to resume a killed import after retention or a
+    /// trim has deleted the imported events.
     #[arg(long, visible_alias = "assume-import-only")]
     only_copies: bool,
     /// Exit after copying everything that Kafka had committed when the import started.

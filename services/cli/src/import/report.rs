@@ -207,8 +207,8 @@ fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
         ),
         GroupState::BadName => (
             "bad_name",
-            "is skipped: after special characters are escaped, the group ID is too long or collides with \
-             another group",
+            "is skipped: its group ID, with special characters escaped, is too long or collides with \
+             another group's ID",
         ),
         GroupState::Queue => (
             "queue",
@@ -217,8 +217,8 @@ fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
         ),
         GroupState::Unknown => (
             "unknown",
-            "has members in Kafka but no offsets to import (it is a share group or has committed \
-             nothing). The members may be consuming these topics",
+            "has members in Kafka and may be consuming these topics, but has no offsets to import (it is \
+             a share group or has committed nothing)",
         ),
     }
 }
@@ -277,8 +277,7 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
         output::line(format_args!("groups: {groups}"))?;
     }
     let message =
-        "some topics cannot be copied, so the import would fail without copying anything; skip those topics \
-     with --exclude"
+        "some topics cannot be copied, so nothing would be imported; skip those topics with --exclude"
             .to_owned();
     if can_import { Ok(Exit::Ok) } else { Err(Failure { exit: Exit::CheckFailed, message }) }
 }

@@ -48,8 +48,8 @@ pub struct Args {
     /// time.
     #[arg(long, value_name = "NAME")]
     time_field: Option<String>,
-    /// Publish even if the `--key-field` or `--time-field` field is missing. By default, the command fails if the field
-    /// is missing from all of the first events.
+    /// Publish events that are missing the `--key-field` or `--time-field` field. By default, the command fails if none
+    /// of the first events has the field.
     #[arg(long)]
     allow_missing: bool,
     /// Add a header to every event. Can be repeated. If the environment variables TRACEPARENT and TRACESTATE are set,

@@ -112,8 +112,8 @@ pub async fn run(args: Restore) -> Outcome {
         let surviving_voters = plan.voters.iter().filter(|voter| !plan.lost.contains(voter)).count();
         if surviving_voters > plan.voters.len() / 2 {
             eprintln!(
-                "{surviving_voters} of {} voters remain, which is a majority. The restore will be rejected \
-                 unless a shard has lost a majority of its replicas",
+                "the region still has {surviving_voters} of its {} voting nodes, which is a majority. The restore \
+             will be rejected unless a shard has lost a majority of its replicas",
                 plan.voters.len()
             );
         }
@@ -129,8 +129,8 @@ pub async fn run(args: Restore) -> Outcome {
     };
     let incarnation = client.admin().restore_region(request).await?;
     eprintln!(
-        "region {} now writes as incarnation {incarnation}. Publishing resumes when the founder nodes \
-         have recovered the listed data. Founders: {}. Permanently excluded: {}",
+        "region {} now writes as incarnation {incarnation}. Publishing resumes when these nodes have \
+         recovered the data listed above: {}. These nodes can never rejoin: {}",
         plan.region,
         names.labels(&plan.founders),
         names.labels(&plan.lost)
@@ -368,8 +368,7 @@ fn print_plan(plan: &RestorePlan, names: &NodeNames) -> Result<(), Failure> {
     }
     match (plan.missing_events, plan.missing_bytes) {
         (Some(0), _) => output::line(format_args!(
-            "missing: no known events. However, an acknowledged event is lost if only the lost nodes \
-             knew of it"
+            "missing: no known events. However, any event that was stored only on the lost nodes is lost"
         )),
         (Some(events), Some(bytes)) => output::line(format_args!(
             "missing: at least {} ({}). The region reported these events, but no reachable node stores them",

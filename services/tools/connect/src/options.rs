@@ -26,8 +26,8 @@ pub struct ConnectionOptions {
     /// MERIDIAN_CONTEXT, or the current context (see `meridian context`).
     #[arg(long, value_name = "CONTEXT", help_heading = CONNECTION_HEADING)]
     pub context: Option<ContextName>,
-    /// Tenant to operate in. Defaults to the first that applies: the context's tenant, the tenant in which you have a
-    /// grant, or `default`.
+    /// Tenant to operate in. Default: the context's tenant if set, otherwise the tenant in which you have a grant,
+    /// otherwise `default`.
     #[arg(long, value_name = "NAME", help_heading = CONNECTION_HEADING)]
     pub tenant: Option<TenantName>,
     /// Credentials for connecting to the cluster.

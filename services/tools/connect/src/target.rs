@@ -328,7 +328,7 @@ async fn discover_regions(client: Client) -> Result<(Admin, Vec<(String, Vec<Nod
     let regions: Vec<_> = regions.collect();
     match regions.iter().find(|(_, nodes)| nodes.is_empty()) {
         Some((name, _)) => {
-            Err(Failure::input(format!("the topology lists no nodes in region {name}; use --cluster")))
+            Err(Failure::input(format!("cannot connect to region {name}: the cluster reports no nodes in that region; use --cluster")))
         }
         None => Ok((admin, regions)),
     }
@@ -343,7 +343,7 @@ fn client(settings: &Resolved, endpoints: Vec<String>, retry_for: Duration) -> R
 fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
     if let Some(name) = &settings.left_out {
         set_auth_advice(format!(
-            "ignoring context {name} and its credentials and CA, because you specified the cluster \
+            "the credentials and CA of context {name} were not used, because you specified the cluster \
              directly. If the context is for the same cluster, add --context {name}"
         ));
     }

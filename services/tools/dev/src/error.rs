@@ -14,7 +14,8 @@ use meridian_types::{RegionName, counted};
 #[derive(Debug, thiserror::Error)]
 pub enum DevError {
     /// The total number of nodes is zero or too large.
-    #[error("--nodes {nodes}: with {}, the total is {} nodes; a local cluster must have 1 to {MAX_FOUNDERS}", counted(*regions, "region"), u64::from(*nodes) * *regions as u64)]
+    #[error("--nodes {nodes} is out of range: {} would have {} nodes in total, but a local cluster must have 1 \
+     to {MAX_FOUNDERS}", counted(*regions, "region"), u64::from(*nodes) * *regions as u64)]
     InvalidNodeCount {
         /// Nodes per region.
         nodes: u32,
@@ -35,21 +36,20 @@ pub enum DevError {
     RegionsMismatch { dir: PathBuf, existing: String, requested: String },
     /// The directory contains a cluster with a different number of nodes.
     #[error(
-        "{} contains a local cluster with {existing} in region {region}, not {requested}. An existing cluster \
-         cannot be resized with --nodes; omit --nodes to resume the cluster, or use another --data \
-         directory",
+        "cannot resize the local cluster in {} with --nodes: it has {existing} in region {region}, not \
+         {requested}. Omit --nodes to resume the cluster, or use another --data directory",
         dir.display()
     )]
     NodeCountMismatch { dir: PathBuf, region: RegionName, existing: usize, requested: u32 },
     /// The directory contains a cluster with a different base port.
     #[error(
-        "{} contains a local cluster with base port {existing}, not {requested}. The ports of an existing \
-         cluster cannot change; omit --base-port to resume the cluster, or use another --data directory",
+        "cannot change the ports of the local cluster in {}: it has base port {existing}, not \
+         {requested}. Omit --base-port to resume the cluster, or use another --data directory",
         dir.display()
     )]
     BasePortMismatch { dir: PathBuf, existing: u16, requested: u16 },
     /// The port range would extend beyond 65535.
-    #[error("--base-port {base}: with {}, the highest port would be {last}, which exceeds 65535; choose a lower base port", counted(*nodes, "node"))]
+    #[error("--base-port {base} is too high: {} would need ports up to {last}, but the maximum is 65535", counted(*nodes, "node"))]
     BasePortTooHigh {
         base: u16,
         nodes: usize,

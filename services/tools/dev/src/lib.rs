@@ -168,7 +168,7 @@ impl std::fmt::Display for DevEvent {
             Self::NotReady { node, waited: startup_time } => {
                 write!(
                     f,
-                    "{node}: not ready after {:.0} s; still trying, see its log",
+                    "{node}: not ready after {:.0} s; still waiting. Check the node's log",
                     startup_time.as_secs_f64()
                 )
             }

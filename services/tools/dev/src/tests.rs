@@ -321,7 +321,7 @@ async fn rejects_invalid_options_with_specific_errors() {
     let defaults = || test_options(dir.path());
     for nodes in [0, 22, u32::MAX] {
         let message = start_error(DevOptions { nodes_per_region: Some(nodes), ..defaults() }).await;
-        assert!(message.contains(&format!("--nodes {nodes}: with 3 regions")), "{message}");
+        assert!(message.contains(&format!("--nodes {nodes} is out of range: 3 regions")), "{message}");
     }
     assert!(start_error(DevOptions { regions: Some(vec![]), ..defaults() }).await.contains("--regions"));
     let duplicate_region_error =
@@ -340,7 +340,7 @@ async fn rejects_invalid_options_with_specific_errors() {
     let mismatch_error = start_error(DevOptions { regions: region_names(&["us", "eu"]), ..defaults() }).await;
     assert!(mismatch_error.contains("regions us,eu,ap, not us,eu"), "{mismatch_error}");
     let mismatch_error = start_error(DevOptions { base_port: Some(existing_port - 1), ..defaults() }).await;
-    assert!(mismatch_error.contains(&format!("with base port {existing_port}")), "{mismatch_error}");
+    assert!(mismatch_error.contains(&format!("has base port {existing_port}")), "{mismatch_error}");
 
     let blocking_listener = std::net::TcpListener::bind(("127.0.0.1", existing_port)).unwrap();
     let message = start_error(defaults()).await;
@@ -421,7 +421,7 @@ async fn starts_requested_nodes_per_region() {
             .await
             .unwrap_err()
             .to_string();
-    assert!(mismatch_error.contains("with 3 in region us, not 1"), "{mismatch_error}");
+    assert!(mismatch_error.contains("has 3 in region us, not 1"), "{mismatch_error}");
     let (local_cluster, _events) = start_cluster(dev_options(), in_process_launcher()).await.unwrap();
     assert_eq!(local_cluster.plan(), &plan, "the existing plan is reused");
     local_cluster.stop().await;

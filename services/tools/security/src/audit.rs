@@ -81,8 +81,8 @@ async fn read_history(
     let mut history = Vec::new();
     loop {
         let item = tokio::time::timeout(timeout, consumer.next()).await.map_err(|_| {
-            let message = "cannot confirm that this region has the complete audit log; check `meridian node list` for \
-             nodes that are down";
+            let message = "timed out reading the audit log, which may be incomplete in this region; check `meridian \
+             node list` for nodes that are down";
             Failure { exit: Exit::Unreachable, message: message.to_owned() }
         })?;
         match item? {

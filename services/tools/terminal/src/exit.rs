@@ -150,7 +150,7 @@ impl From<SettingsError> for Failure {
                 format!("no region specified: add --region with one of: {names}")
             }
             SettingsError::RegionWithEndpoints => {
-                "--region requires a cluster.json, because an endpoint already determines the region; \
+                "--region works only with --cluster, because an endpoint already determines the region; \
                  add --cluster or remove --region"
                     .to_owned()
             }

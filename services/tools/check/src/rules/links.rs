@@ -57,7 +57,7 @@ fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
             )
             .with_measurement(lag.as_secs_f64(), MAX_MIRROR_LAG.as_secs_f64(), "seconds")
             .with_advice(
-                "The publish rate exceeds the throughput of the link",
+                "Events are published faster than the link between the regions can carry them",
                 "docs/operate/configuration.md#high-latency-links-between-regions",
             )
         }

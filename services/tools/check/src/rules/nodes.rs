@@ -40,7 +40,8 @@ fn check_node(node: &NodeFacts) -> Option<Finding> {
         Result::Ok(report) if report.response.node.as_ref().is_some_and(|info| info.cut_off) => (
             Problem,
             "running, but cannot reach a cluster leader".to_owned(),
-            "Check the network, the node's certificate, and that a majority of the other nodes is running",
+            "Check the network and the node's certificate. Make sure that a majority of the other nodes \
+             is running",
             "docs/operate/tls.md#troubleshoot-tls-errors",
         ),
         Result::Ok(_) => match node.info.unreached.first() {

@@ -16,7 +16,7 @@ pub fn check_open_files(facts: &ClusterFacts) -> Vec<Finding> {
         let (open_files, open_file_limit) = (condition.open_files?, condition.most_open_files?);
         let used_percent = open_files.saturating_mul(100) / open_file_limit.max(1);
         let message = format!(
-            "{} of {} allowed files are open",
+            "{} files are open; the limit is {}",
             human::count(open_files),
             human::count(open_file_limit)
         );
@@ -42,7 +42,7 @@ pub fn check_memory(facts: &ClusterFacts) -> Vec<Finding> {
         let (max_usage_bytes, available_bytes) = (condition.memory_bound_bytes?, condition.memory_bytes?);
         let verdict = if max_usage_bytes > available_bytes { Verdict::Warning } else { Verdict::Ok };
         let message = format!(
-            "the configured limits allow the node to use up to {} of memory; {} is available",
+            "with its configured limits, the node may use up to {} of memory; {} is available",
             human::bytes(max_usage_bytes),
             human::bytes(available_bytes)
         );

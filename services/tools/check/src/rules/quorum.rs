@@ -135,7 +135,7 @@ fn check_catalog(facts: &ClusterFacts) -> Option<Finding> {
         (Verdict::Ok, "streams can be created and deleted while any one region is down".to_owned())
     } else {
         let message =
-            format!("while {} is down, no stream can be created or deleted", critical_regions.join(" or "));
+            format!("streams cannot be created or deleted if region {} goes down", critical_regions.join(" or "));
         (Verdict::Warning, message)
     };
     let finding = Finding::new(Check::Quorum, verdict, message);

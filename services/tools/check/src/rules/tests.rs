@@ -291,7 +291,7 @@ const CASES: &[Case] = &[
             facts.regions.truncate(2);
             facts.overview.links.retain(|link| link.origin != "ap" && link.region != "ap");
         },
-        &[(Check::Quorum, Warning, "", "while us or eu is down, no stream can be created")],
+        &[(Check::Quorum, Warning, "", "cannot be created or deleted if region us or eu goes down")],
     ),
     (
         |facts| {
@@ -361,7 +361,7 @@ const CASES: &[Case] = &[
             condition_mut(facts, 2).memory_bytes = Some(2 << 30);
         },
         &[
-            (Check::OpenFiles, Warning, "1", "60,000 of 65,536 allowed files are open"),
+            (Check::OpenFiles, Warning, "1", "60,000 files are open; the limit is 65,536"),
             (Check::OpenFiles, Problem, "2", "65,000"),
             (Check::Memory, Warning, "3", "up to 5.0 GiB of memory; 2.0 GiB is available"),
         ],

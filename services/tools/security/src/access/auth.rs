@@ -115,8 +115,8 @@ async fn who_am_i(args: WhoAmI) -> Outcome {
         output::line(format_args!("tenant {tenant}"))?;
     } else {
         eprintln!(
-            "no default tenant: requests must name a tenant, and Kafka clients see no topics; see \
-             `meridian tenant home set`"
+            "you have no default tenant, so requests must name a tenant and Kafka clients see no topics. \
+             Set one with `meridian tenant home set`"
         );
     }
     Ok(Exit::Ok)

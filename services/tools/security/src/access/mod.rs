@@ -69,8 +69,8 @@ fn qualify_resource(tenant: &TenantName, text: &str) -> Result<String, Failure> 
     let qualified = format!("{tenant}/{text}");
     if suggest::is_typo(text, CLUSTER_RESOURCE) {
         return Err(Failure::input(format!(
-            "did you mean {CLUSTER_RESOURCE}? That resource means the whole cluster. For a stream named {text}, \
-             write {qualified}"
+            "did you mean {CLUSTER_RESOURCE}? Write {CLUSTER_RESOURCE} for the whole cluster, or {qualified} \
+             for a stream named {text}"
         )));
     }
     Ok(qualified)

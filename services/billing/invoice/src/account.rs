@@ -182,7 +182,7 @@ impl<'a> Account<'a> {
                 .filter(|_| self.first_month <= month)
                 .map_or(("created", created_at(self.history)), |event_time| ("deleted", event_time));
             return Err(not_found(format!(
-                "organisation {} was {action} on {}, and has no invoice for {month}",
+                "organisation {} was {action} on {}, so it has no invoice for {month}",
                 self.name(),
                 Day::of(event_time)
             )));

@@ -149,7 +149,8 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
         if amount != Amount::ZERO {
             let amount = currency.format(amount);
             notes.push(format!(
-                "{name}: {amount} {currency} of late usage for sealed month {month} {billing_note}"
+                "organisation {name}: usage worth {amount} {currency} arrived after {month} was sealed, \
+                 and {billing_note}"
             ));
         }
     };
@@ -163,7 +164,7 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
         add_note(
             currency,
             amount,
-            &format!("is billed on {} for {}", later_invoice.number, later_invoice.month),
+            &format!("is billed on invoice {} for {}", later_invoice.number, later_invoice.month),
         );
     }
     let billing_note =
@@ -173,7 +174,7 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
             owed_amounts.into_iter().for_each(|(currency, amount)| add_note(currency, amount, billing_note))
         }
         Err(error) => notes
-            .push(format!("{name}: cannot price the late usage for sealed month {month}: {}", error.message)),
+            .push(format!("organisation {name}: cannot price the usage that arrived after {month} was sealed: {}", error.message)),
     }
     notes
 }

@@ -182,7 +182,7 @@ impl<'a> InvoiceBalance<'a> {
         }
         if requested_amount > max_credit {
             return Err(invalid_argument(format!(
-                "the amount exceeds the {} {currency} that can still be credited on {target_description}",
+                "cannot credit that amount: at most {} {currency} can still be credited on {target_description}",
                 currency.format(max_credit)
             )));
         }

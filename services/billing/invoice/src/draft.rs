@@ -74,14 +74,14 @@ fn check_month_open(account: &Account, month: Month) -> Result<(), ApiError> {
     let message = match (account.invoice(month), account.last_billed_month()) {
         (Some(sealed_invoice), _) => {
             format!(
-                "{name} already has invoice {} for {month}; use a credit note to correct it",
+                "organisation {name} already has invoice {} for {month}; use a credit note to correct it",
                 sealed_invoice.number
             )
         }
         (None, Some(last_billed)) if month < last_billed => {
             format!(
-                "cannot seal {month} for {name}: the month had nothing to bill, and the organisation is \
-                 already billed through {last_billed}. Late usage is billed as an adjustment"
+                "cannot seal {month} for organisation {name}: it is already billed through \
+                 {last_billed}, and had nothing to bill in {month}. Late usage is billed as an adjustment"
             )
         }
         _ => return Ok(()),
@@ -106,7 +106,8 @@ pub fn check_sealable(ledger: &Ledger, organisation_id: u64, month: Month) -> Re
         .map(|error| format!(", and that month cannot be priced ({})", error.message))
         .unwrap_or_default();
     let message = format!(
-        "months must be sealed in order: {} has no invoice for {earlier_month}{error_detail}; seal that month first",
+        "months must be sealed in order: organisation {} has no invoice for \
+         {earlier_month}{error_detail}; seal that month first",
         account.name()
     );
     Err(ApiError::new(Reason::MonthOpen, message).with("month", earlier_month))
@@ -200,7 +201,7 @@ fn describe_unbilled_commitment(account: &Account, month: Month) -> Option<Strin
         })
     };
     let (name, amount) = shortfall(Terms::Final).filter(|_| shortfall(Terms::All).is_none())?;
-    Some(format!("{} {} of commitment {name:?}", card.currency().format(amount), card.currency()))
+    Some(format!("{} {} on commitment {name:?}", card.currency().format(amount), card.currency()))
 }
 
 /// Checks that an organisation can be deleted without leaving cost unbilled.
@@ -217,12 +218,12 @@ pub fn check_fully_billed(
     if let Some(commitment) = describe_unbilled_commitment(&account, current_month) {
         let (last_month, timing) = match account.invoice(current_month) {
             Some(_) => (current_month.next(), "once that month has started"),
-            None => (current_month, "after the tenants' last day has ended (UTC)"),
+            None => (current_month, "after their last day in the organisation has ended (UTC)"),
         };
         let message = format!(
-            "organisation {name} still owes {commitment}. Remove its tenants, run `meridian invoice seal \
-             {name} --month {last_month} --early --final` {timing}, then delete the organisation. If you force \
-             the deletion instead, nothing more is billed"
+            "organisation {name} still owes {commitment}. Before you delete the organisation, remove its \
+             tenants, and run `meridian invoice seal {name} --month {last_month} --early --final` \
+             {timing}. If you force the deletion instead, nothing more is billed"
         );
         return Err(ApiError::new(Reason::MonthOpen, message));
     }
@@ -230,18 +231,18 @@ pub fn check_fully_billed(
     let Some(last_month) = months.last() else { return Ok(()) };
     let steps = if *last_month > current_month {
         format!(
-            "the cost was recorded after {current_month} was sealed. Remove the organisation's tenants now, \
-             seal {last_month} early once that month has started, then delete the organisation"
+            "It was recorded after {current_month} was sealed. Before you delete the organisation, \
+             remove its tenants now, and seal {last_month} with --early once that month has started"
         )
     } else {
         format!(
-            "remove the organisation's tenants and wait until their last day has ended (UTC). Then seal \
-             {} (the current month needs --early) and delete the organisation",
+            "Remove its tenants and wait until the end of their last day (UTC). Then seal {} (the \
+             current month needs --early) and delete the organisation",
             listed(&months)
         )
     };
     let message = format!(
-        "organisation {name} has unbilled cost: {steps}. If you force the deletion instead, the cost is \
+        "organisation {name} has unbilled cost. {steps}. If you force the deletion instead, the cost is \
          never billed"
     );
     Err(ApiError::new(Reason::MonthOpen, message))

@@ -158,7 +158,7 @@ impl LineExplainer {
                 frames.push(v1::LineFrame {
                     tenant: facts.tenant_label(tenant),
                     counted: quantity.to_string(),
-                    source: "usage billed before its window was sealed, or on a day reassigned to or from another organisation".to_owned(),
+                    source: "usage that was billed while still provisional, or that moved to or from another organisation".to_owned(),
                     ..Default::default()
                 });
             }

@@ -34,13 +34,14 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
             documents.filter(|entry| entry.month == month.to_string() && digest(entry) != entry.digest)
         {
             let message = format!(
-                "{0} has changed since it was sealed; run `meridian invoice replay {0}` to see the differences",
+                "invoice {0} has changed since it was sealed; run `meridian invoice replay {0}` to see \
+                 the differences",
                 modified_invoice.number
             );
             differences.push(difference(String::new(), message, true));
         }
         if let Err(error) = compare_with_invoices(&account, month, &mut sums, differences) {
-            let message = format!("{} cannot be billed for {month}: {}", account.name(), error.message);
+            let message = format!("cannot bill organisation {} for {month}: {}", account.name(), error.message);
             differences.push(difference(String::new(), message, !account.is_deleted()));
         }
     }
@@ -129,8 +130,8 @@ fn compare_with_invoices(
     for ((tenant, meter), (logged_quantity, billed_quantity)) in totals {
         let (unit, name) = (meter.unit(), account.name());
         let message = format!(
-            "{meter} usage in {month} differs: the log has {logged_quantity} {unit}, but the invoices of {name} have \
-             {billed_quantity}; {consequence}"
+            "{meter} usage in {month} differs: {logged_quantity} {unit} were metered, but the invoices of \
+             organisation {name} show {billed_quantity}; {consequence}"
         );
         differences.push(difference(account.ledger.facts().tenant_label(tenant), message, alarm));
     }
@@ -152,7 +153,8 @@ fn check_unowned_usage(ledger: &Ledger, tenant: TenantId, month: Month) -> Optio
         usage_totals.iter().map(|(meter, counted)| format!("{meter} {}", meter.format_human(*counted))),
     );
     let message = format!(
-        "the tenant belonged to no organisation on some days of {month}, so this usage is not billed: {summary}"
+        "some of the tenant's usage is not billed, because the tenant belonged to no organisation on \
+         some days of {month}. Unbilled usage: {summary}"
     );
     (!usage_totals.is_empty()).then(|| difference(ledger.facts().tenant_label(tenant), message, false))
 }

@@ -17,7 +17,7 @@ pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoice
         ..Default::default()
     };
     if digest(sealed_invoice) != sealed_invoice.digest {
-        response.differences.push("the digest does not match the invoice's contents".to_owned());
+        response.differences.push("the invoice's contents do not match its digest (checksum)".to_owned());
     }
     match recompute(ledger, sealed_invoice) {
         Ok(recomputed_invoice) => {
@@ -27,7 +27,7 @@ pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoice
             if response.differences.is_empty() && recomputed_invoice.digest != sealed_invoice.digest {
                 response
                     .differences
-                    .push("the invoice has a field that this release does not compute".to_owned());
+                    .push("cannot verify the whole invoice: it has a field that this release does not compute".to_owned());
             }
             response.replayed_digest = recomputed_invoice.digest;
         }
@@ -60,7 +60,7 @@ fn describe_differences(sealed_invoice: &v1::Invoice, recomputed_invoice: &v1::I
     };
     let mut messages = Vec::new();
     if sealed_invoice.cut != recomputed_invoice.cut {
-        messages.push("the recomputation used different usage frames than the sealed invoice".to_owned());
+        messages.push("the invoice was recomputed from different usage data than it was sealed with".to_owned());
     }
     for ((label, original), (_, replayed)) in header_fields(sealed_invoice)
         .into_iter()
@@ -86,7 +86,7 @@ fn describe_differences(sealed_invoice: &v1::Invoice, recomputed_invoice: &v1::I
         }
     }
     if sealed_invoice.tenants != recomputed_invoice.tenants {
-        messages.push("the tenants' names, labels or amounts differ".to_owned());
+        messages.push("the tenants' names, labels or amounts differ between the sealed and the recomputed invoice".to_owned());
     }
     messages
 }

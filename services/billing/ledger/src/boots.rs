@@ -158,8 +158,8 @@ impl BootTracker {
             {
                 let cause = if after_restore { "were lost in a restore" } else { "are missing" };
                 let message = format!(
-                    "usage reports of node {node} (boot {boot}) {cause}: {} in total, starting at report \
-                     {first_missing}. The egress and requests in those reports are not billed",
+                    "usage reports of node {node} {cause}, so their egress and requests are not billed \
+                     (boot {boot}: {} in total, starting at report {first_missing})",
                     reports.report_numbers.missing_count()
                 );
                 let difference = Difference::alarm(ReconciliationCheck::Reports, missing_since, message);
@@ -167,9 +167,10 @@ impl BootTracker {
             }
             if is_lost {
                 let problem =
-                    if is_superseded { "ended without a final report" } else { "has stopped reporting" };
+                    if is_superseded { "stopped without a final usage report" } else { "has stopped reporting usage" };
                 let message = format!(
-                    "boot {boot} of node {node} {problem}. That boot's egress and requests after {} are not billed",
+                    "node {node} (boot {boot}) {problem}, so that boot's egress and requests after {} \
+                     are not billed",
                     format_utc(reports.reported_through)
                 );
                 emit(Difference {

@@ -177,13 +177,14 @@ impl ComparisonRound {
         let [excess, deficit] = unexplained_bytes;
         if excess > 0 {
             raise_alarm(format!(
-                "the log contains {excess} bytes that no gateway counted; those bytes are billed without \
-                 a principal"
+                "the stream contains {excess} bytes that no gateway counted as published; those bytes \
+                 are billed without a principal"
             ));
         }
         if deficit > 0 {
             raise_alarm(format!(
-                "gateways acknowledged {deficit} bytes that are not in the log; those bytes are not billed"
+                "gateways acknowledged {deficit} published bytes that are not in the stream; those bytes \
+                 are not billed"
             ));
         }
     }
@@ -197,8 +198,9 @@ impl ComparisonRound {
             let [excess, deficit] = self.explained_bytes[exemption as usize];
             if excess > 0 || deficit > 0 {
                 let message = format!(
-                    "{cause}: the log contains {excess} bytes that no gateway counted, and is missing \
-                     {deficit} bytes that a gateway counted; billing follows the log"
+                    "byte counts differ because {cause}: {excess} bytes were stored but not counted by a \
+                     gateway, and {deficit} bytes were counted but not stored. The stored bytes are \
+                     billed"
                 );
                 differences.push(Difference::explained(
                     ReconciliationCheck::Gateways,

@@ -15,8 +15,8 @@ use crate::region::RegionLedger;
 /// A usage frame from an older incarnation of a region arrived after frames from a newer incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "usage frames from origin {origin} arrived after frames from origin {later}: replay the frames in \
- ascending order of origin"
+    "usage frames are out of order: origin {origin} came after origin {later}; replay the frames in \
+     ascending order of origin"
 )]
 pub struct OutOfOrderError {
     /// The origin of the rejected frame.

@@ -53,8 +53,8 @@ impl Dimension {
         }
         if dimensions.contains(&Self::Day) && Self::needs_detail(&dimensions, request) {
             return reject(
-                "usage per stream or principal is recorded by month, not by day; do not combine day with \
-                 stream or principal"
+                "cannot group usage by day together with stream or principal: usage per stream or \
+                 principal is recorded only by month"
                     .to_owned(),
             );
         }

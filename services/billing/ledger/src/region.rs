@@ -91,8 +91,8 @@ impl RegionLedger {
     pub fn record_unreadable(&mut self) {
         let FramePosition { origin, offset } = self.last_frame;
         let message = format!(
-            "this release cannot read the usage frame at offset {offset} of system/usage (incarnation \
-             {}), so the usage in that frame is not billed",
+            "some usage is not billed: this release cannot read the usage frame at offset {offset} of \
+             stream system/usage (incarnation {})",
             origin.incarnation
         );
         self.differences.push(Difference::alarm(ReconciliationCheck::Reports, self.now(), message));
@@ -326,17 +326,17 @@ impl RegionLedger {
         let verdict = self.clock.observe_seal(present);
         let problem = if verdict == ClockVerdict::Jumped {
             Some(
-                "the jump is ignored and sealing of usage windows is paused. Sealing resumes when the \
-                 clocks are corrected, or after a week at the new time",
+                "Sealing of usage windows is paused until the clocks are corrected, or until they have \
+                 kept the new time for a week",
             )
         } else if self.is_sealed_ahead() && !was_ahead {
-            Some("windows were sealed too early, so usage in those windows is recorded as adjustments")
+            Some("As a result, usage windows were sealed too early, and their usage is recorded as adjustments")
         } else {
             None
         };
         if let Some(consequence) = problem {
             let message = format!(
-                "the clocks of most nodes jumped from {} to {}: {consequence}",
+                "the clocks of most nodes jumped from {} to {}. {consequence}",
                 format_utc(previous_time),
                 format_utc(present)
             );

@@ -110,7 +110,7 @@ impl Card {
         let (last_billed_day, first_open_day) = (billed.last_day(), billed.next().first_day());
         let reject = |description: String, remedy: String| {
             Err(CardError::new(format!(
-                "{description}, but the months through {billed} are already billed; {remedy}"
+                "cannot change the rate card for billed months (through {billed}): {description}; {remedy}"
             )))
         };
         if self.currency != new.currency {
@@ -128,7 +128,7 @@ impl Card {
             (old, Some(new))
                 if old.map_or(FixedPoint::ZERO, |old| old.monthly_minimum) != new.monthly_minimum =>
             {
-                Some("the minimum changes".to_owned())
+                Some("the monthly minimum changes".to_owned())
             }
             (Some(old), Some(new)) => Meter::ALL
                 .into_iter()

@@ -301,9 +301,9 @@ impl<'a, S: UsageSource> Follower<'a, S> {
             let (origin, end) = (lane.origin, extent.lane_end(lane.origin));
             if end < lane.next && self.warned_short_lanes.insert(origin) {
                 self.deliverer.retry.notify(SinkEvent::Note(format!(
-                    "the sink has already processed {} usage frames from origin {origin}, but this \
-                     region stores only {end}. If the missing frames were lost in a restore, compare the \
-                     receiver's totals for that period with `meridian usage`",
+                    "this region stores only {end} usage frames from origin {origin}, but the sink has \
+                     already processed {}. If a restore lost the missing frames, compare the receiver's \
+                     totals for that period with `meridian usage`",
                     lane.next
                 )));
             }

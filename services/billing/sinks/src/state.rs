@@ -71,7 +71,8 @@ impl State {
             let kind = &state.sinks.entry(sink.name.clone()).or_insert(initial_state).kind;
             if *kind != sink.kind {
                 return Err(invalid_file_error(format!(
-                    "sink {} was previously of kind {kind}; give the new sink another name",
+                    "the name of sink {} was previously used for a sink of kind {kind}; give the new \
+                     sink another name",
                     sink.name
                 )));
             }
@@ -83,8 +84,8 @@ impl State {
     pub fn check_cluster(&self, path: &Path, cluster: &str) -> Result<(), SinkError> {
         match &self.cluster {
             Some(owner) if owner != cluster => Err(SinkError::Input(format!(
-                "{} belongs to cluster {owner}, but you are connected to cluster {cluster}; connect to the \
-                 original cluster, or use another state file",
+                "state file {} belongs to cluster {owner}, but you are connected to cluster {cluster}; \
+                 connect to the original cluster, or use another state file",
                 path.display()
             ))),
             _ => Ok(()),

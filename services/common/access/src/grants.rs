@@ -23,14 +23,14 @@ pub struct Grant {
 pub enum GrantScopeError {
     /// The role cannot be granted on a single consumer group.
     #[error(
-        "{0} cannot be granted on a consumer group; grant consumer or viewer on {1}, or grant {0} on the \
-         group's stream"
+        "role {0} cannot be granted on a consumer group; grant consumer or viewer on {1}, or grant {0} \
+         on the group's stream"
     )]
     OnGroup(Role, Resource),
     /// The billing role was granted on something other than the cluster.
     #[error(
-        "billing can be granted only on `cluster`. To let a principal see the invoices of one \
-         organisation, make the principal an owner of that organisation"
+        "the billing role can be granted only on `cluster`. To let a principal see one organisation's \
+         invoices, make the principal an owner of that organisation"
     )]
     Billing,
 }

@@ -106,7 +106,7 @@ pub enum BatchError {
         computed: i64,
     },
     /// The records cannot be decompressed.
-    #[error("records are not valid {codec}: {reason}")]
+    #[error("cannot decompress the batch's records as {codec}: {reason}")]
     Decompress {
         /// The codec that the batch declares.
         codec: Codec,

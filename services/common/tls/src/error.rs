@@ -71,12 +71,12 @@ pub enum TlsError {
     },
     /// TLS between nodes is configured without a CA.
     #[error(
-        "the CA certificate file is missing; specify that file, because nodes use the CA to authenticate \
-         each other"
+        "TLS between nodes needs a CA certificate file, but none is configured; specify the CA that \
+         nodes use to authenticate each other"
     )]
     NoAuthority,
     /// The peer listener's certificate does not name this node.
-    #[error("{} is for {name}, but this is {local_node}; issue a certificate for this node", file.display())]
+    #[error("certificate {} is for {name}, but this is {local_node}; issue a certificate for this node", file.display())]
     WrongNodeCertificate {
         /// The certificate's file.
         file: PathBuf,
@@ -139,7 +139,7 @@ pub enum TlsError {
     },
     /// A certificate is signed by an untrusted CA.
     #[error(
-        "{owner} is signed by an unknown CA, which is not among {trusted_cas}. Add the signing CA's \
+        "{owner} is signed by an unknown CA (checked against {trusted_cas}). Add the signing CA's \
          certificate to the trusted CAs, or use a certificate from a trusted CA"
     )]
     UnknownAuthority {

@@ -144,7 +144,7 @@ fn parse_tenant_prefix(text: &str) -> Result<(String, String), String> {
         Some((tenant, rest)) if !tenant.is_empty() && !tenant.contains('=') => {
             Ok((tenant.to_owned(), rest.to_owned()))
         }
-        _ => Err(format!("{text:?} does not specify a tenant: expected the prefix TENANT:")),
+        _ => Err(format!("missing tenant in {text:?}: start the value with the tenant's name and a colon (TENANT:)")),
     }
 }
 

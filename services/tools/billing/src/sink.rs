@@ -83,7 +83,7 @@ async fn export(sinks: &SinkArgs, once: bool) -> Outcome {
     for (sink, error) in failures {
         let failure = to_failure(error);
         eprintln!(
-            "meridian: sink {sink} did not finish; the next run resumes from the same position: {}",
+            "meridian: sink {sink} did not finish (the next run resumes from the same position): {}",
             failure.message
         );
         exit = failure.exit;

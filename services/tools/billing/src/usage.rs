@@ -176,7 +176,8 @@ fn finality_note(usage: &v1::GetUsageResponse) -> String {
     let month = human::escape(&usage.month);
     match usage.sealed_through_ms {
         0 => format!(
-            "{month}: all figures may still increase, because no usage window is sealed in all regions yet"
+            "{month}: all figures are provisional and may still increase, because no usage window is \
+             sealed in all regions yet"
         ),
         sealed_ms if usage.month.parse::<Month>().is_ok_and(|month| month.end().0 <= sealed_ms) => {
             format!("{month}: all usage windows are sealed")

@@ -69,8 +69,8 @@ fn credit_notes_cannot_exceed_remaining_amount() {
     assert_eq!(cluster.credit("inv-000001", 2, "1.00", "outage"), Ok(first_note));
 
     for (invoice, line, amount, reason, expected) in [
-        ("INV-000001", 1, "1.01", "x", "1.00 USD that can still be credited on line 1"),
-        ("INV-000001", 0, "2.01", "x", "2.00 USD that can still be credited on INV-000001"),
+        ("INV-000001", 1, "1.01", "x", "1.00 USD can still be credited on line 1"),
+        ("INV-000001", 0, "2.01", "x", "2.00 USD can still be credited on INV-000001"),
         ("INV-000001", 3, "", "x", "line 3 of INV-000001 has no remaining amount"),
         ("INV-000001", 4, "", "x", "has 3 lines"),
         ("INV-000001", 0, "0.001", "x", "too precise for USD"),
@@ -110,7 +110,7 @@ fn unbilled_cost_error_names_month_to_seal_after_early_seal() {
     assert!(
         error_message(cluster.requests(SHOP, 7), "01")
             .unwrap()
-            .contains("seal 2026-02 early once that month has started")
+            .contains("seal 2026-02 with --early once that month has started")
     );
     let mut without_card = cluster.clone();
     without_card.put_organisation(organisation(1, "acme", "", &[]));

@@ -55,13 +55,13 @@ fn cost_report_notes_late_usage_of_sealed_month() {
     cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01");
     assert_eq!(query_cost(&cluster, "01", "").unwrap().left_out, [""; 0]);
     let response = query_cost(cluster.advance_to("01-10").requests(SHOP, 25), "01", "").unwrap();
-    let prefix = "acme: 0.25 USD of late usage for sealed month 2026-01";
+    let prefix = "organisation acme: usage worth 0.25 USD arrived after 2026-01 was sealed, and";
     assert_eq!(format_rows(&response), "acme=1.00");
     assert_eq!(response.left_out, [format!("{prefix} will be billed on the next invoice")]);
     cluster.advance_to("03-01").seal(1, "02");
     assert_eq!(
         query_cost(&cluster, "01", "").unwrap().left_out,
-        [format!("{prefix} is billed on INV-000002 for 2026-02")]
+        [format!("{prefix} is billed on invoice INV-000002 for 2026-02")]
     );
 }
 

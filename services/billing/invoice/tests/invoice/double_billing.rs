@@ -45,7 +45,7 @@ fn recreated_organisation_is_not_billed_again() {
     reconcile(&cluster.ledger, month("01"), &mut response);
     let [difference] = &response.differences[..] else { panic!("{response:?}") };
     assert!(
-        ["has 120", "have 100", "was deleted"].iter().all(|fragment| difference.message.contains(fragment)),
+        ["differs: 120", "show 100", "was deleted"].iter().all(|fragment| difference.message.contains(fragment)),
         "{difference:?}"
     );
 }
@@ -73,7 +73,7 @@ fn credit_note_does_not_repeat_adjustment_refund() {
     );
     for line in [0, 1] {
         let error = cluster.credit("INV-000001", line, "1.02", "outage").unwrap_err();
-        assert!(error.message.contains("1.01 USD that can still be credited"), "{error}");
+        assert!(error.message.contains("1.01 USD can still be credited"), "{error}");
     }
     assert_eq!(cluster.credit("INV-000001", 0, "", "outage").unwrap().total, "-1.01");
 }

@@ -166,7 +166,7 @@ fn final_invoice_bills_unexpired_spend_commitment_once() {
     let error_message =
         |cluster: &TestCluster| check_fully_billed(&cluster.ledger, 1, month("02")).unwrap_err().message;
     assert!(
-        error_message(&cluster).contains("57.00 USD of commitment \"spring\""),
+        error_message(&cluster).contains("57.00 USD on commitment \"spring\""),
         "{}",
         error_message(&cluster)
     );

@@ -74,7 +74,7 @@ fn replay_reports_differing_line() {
         "line 2: sealed as Requests, 61 counted, 2.11, but recomputed as Requests, 61 counted, 2.10";
     assert_eq!(
         replay_at_cut(&cluster, &invoice).differences,
-        ["the digest does not match the invoice's contents", expected]
+        ["the invoice's contents do not match its digest (checksum)", expected]
     );
     assert_eq!(replay_at_cut(&cluster, &seal(invoice, cluster.now, false)).differences, [expected]);
 }
@@ -126,7 +126,7 @@ fn explains_storage_of_month_sealed_early() {
         let response = explain_line(&cluster, invoice, line, 0, "");
         assert_eq!(response.counted, response.line.unwrap().counted);
         assert!(
-            response.frames.last().unwrap().source.contains("before its window was sealed") == (line == 1)
+            response.frames.last().unwrap().source.contains("billed while still provisional") == (line == 1)
         );
     }
     assert_eq!(replay_at_cut(&cluster, &january).differences, [""; 0]);

@@ -94,12 +94,12 @@ fn killed_node_is_reported_without_alarm() {
     let differences = ledger.differences();
     assert_eq!((differences.len(), ledger.alarms()), (2, vec![]));
     assert!(
-        differences[0].message.contains("reports of a node are missing: the log contains 40 bytes"),
+        differences[0].message.contains("reports of a node are missing: 40 bytes were stored"),
         "{differences:?}"
     );
     assert!(
         differences[1].node == 1
-            && differences[1].message.contains("boot 1 of node 1 ended without a final report"),
+            && differences[1].message.contains("node 1 (boot 1) stopped without a final usage report"),
         "{differences:?}"
     );
 
@@ -126,7 +126,7 @@ fn busy_stream_alarms_on_large_mismatch_but_not_explained_ones() {
         None
     });
     assert!(
-        killed_node_ledger.differences()[0].message.contains("contains 40 bytes")
+        killed_node_ledger.differences()[0].message.contains("40 bytes were stored")
             && killed_node_ledger.alarms().is_empty()
     );
 }
@@ -141,7 +141,8 @@ fn missing_report_raises_alarm_until_it_arrives() {
         single_difference(
             &ledger,
             "reports",
-            "usage reports of node 1 (boot 1) are missing: 2 in total, starting at report 2"
+            "usage reports of node 1 are missing, so their egress and requests are not billed (boot 1: 2 in \
+             total, starting at report 2)"
         )
         .alarm
     );
@@ -177,7 +178,7 @@ fn mirror_byte_mismatch_raises_alarm() {
         let difference = single_difference(
             &ledger,
             "regions",
-            &format!("us. The mirror has {bytes} bytes before offset {end}, but us has 500"),
+            &format!("it has {bytes} bytes up to offset {end}, but region us has 500"),
         );
         assert!(difference.alarm && difference.region == "eu" && difference.stream == "orders");
     }
@@ -197,7 +198,7 @@ fn mirror_may_lead_only_until_origin_is_scanned() {
 
     let mut restored_ledger = ledger.clone();
     restored_ledger.seal_and_write(meridian_types::Origin { incarnation: 2.into(), ..US }, now, []);
-    assert!(!single_difference(&restored_ledger, "regions", "lost in a restore of the origin").alarm);
+    assert!(!single_difference(&restored_ledger, "regions", "lost when that region was restored").alarm);
     ledger.write(US, [readings(US, now, &[lane(1, 20, 20, 0)])]);
     assert_eq!(ledger.differences(), []);
 }

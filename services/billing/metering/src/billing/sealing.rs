@@ -72,9 +72,9 @@ fn check_month_ended(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(
         through => format!("has sealed its usage only up to {}", Day::of(through)),
     };
     let message = format!(
-        "{month} has not ended in all regions: region {} {progress}. Wait until `meridian billing status` \
-         shows that region in the next month. If you seal early instead, the remaining usage is billed \
-         on the next invoice",
+        "{month} has not ended in all regions: region {} {progress}. Wait until `meridian billing \
+         status` shows that region in the next month, or seal early to bill the remaining usage on the \
+         next invoice",
         region.name
     );
     Err(ApiError::new(Reason::MonthOpen, message).with("region", &region.name))
@@ -84,7 +84,7 @@ fn check_invoice_size(invoice: v1::Invoice) -> Result<v1::Invoice, ApiError> {
     match invoice.encoded_len() {
         ..=MAX_INVOICE_BYTES => Ok(invoice),
         bytes => Err(invalid_argument(format!(
-            "the invoice is too large to seal: {bytes} bytes, and the limit is {MAX_INVOICE_BYTES}; remove \
+            "the invoice is too large to seal ({bytes} bytes; the limit is {MAX_INVOICE_BYTES}). Remove \
              labels, or use fewer per-region prices in the rate card"
         ))),
     }
@@ -153,8 +153,8 @@ impl SealBatch {
         {
             if seal_request.is_final && !sealed_invoice.is_final {
                 let message = format!(
-                    "{month} is already sealed as {}, which is not a final invoice. To issue a final \
-                     invoice, wait until {} has started, then seal that month as final",
+                    "cannot issue a final invoice for {month}: the month is already sealed as regular \
+                     invoice {}. Wait until {} has started, then seal that month as final",
                     sealed_invoice.number,
                     seal_request.month.next()
                 );

@@ -49,8 +49,9 @@ impl UsageMeter {
                     return self.with_ledger(f).await;
                 }
                 None => format!(
-                    "region {} has written only {} of the {required_fact_number} billing changes to its usage stream. \
-                     Check that a majority of the region's nodes is running and has free disk space",
+                    "billing data in region {} is out of date: only {} of {required_fact_number} billing \
+                     changes are written to its usage stream. Check that a majority of the region's \
+                     nodes is running and has free disk space",
                     self.local_node().region,
                     sync_result.last_fact_number
                 ),
@@ -117,7 +118,7 @@ impl UsageMeter {
     /// Rebuilds the ledger after late frames from a past incarnation. The new ledger is built separately, so that
     /// callers never see a partial one.
     async fn rebuild_ledger(&self, context: &MeteringContext) -> BTreeMap<RegionId, ApiError> {
-        tracing::info!("received usage that predates a region's restore; rebuilding the ledger");
+        tracing::info!("received usage from before a region was restored; recomputing the usage totals");
         let rebuilt_ledger = Arc::default();
         let Some(errors) = self.read_regions(context, &rebuilt_ledger).await else {
             return [(self.host().local_origin().region, out_of_order_error())].into();

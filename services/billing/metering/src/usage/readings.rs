@@ -110,7 +110,7 @@ fn scan_shards(
                     lanes.entry(row.1.shard).or_default().push(row);
                 }
             }
-            Err(error) => tracing::debug!(%error, "failed to meter lanes"),
+            Err(error) => tracing::debug!(%error, "failed to read lane sizes for usage metering"),
         }
     }
     let frames = lanes

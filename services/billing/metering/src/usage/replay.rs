@@ -141,5 +141,5 @@ impl UsageMeter {
 
 /// Builds the error for a frame that a freshly built ledger rejects.
 pub(super) fn out_of_order_error() -> ApiError {
-    ApiError::new(Reason::Internal, "the ledger rejected usage frames that were in the correct order")
+    ApiError::new(Reason::Internal, "internal error: the usage ledger rejected correctly ordered usage frames as out of order")
 }

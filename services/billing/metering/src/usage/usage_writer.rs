@@ -49,7 +49,7 @@ impl UsageMeter {
             if let Some((shard, epoch)) = self.led_usage_shard(context)
                 && let Err(error) = self.write_while_leading(context, &shard, epoch).await
             {
-                tracing::debug!(%error, "failed to write billing changes and window seals");
+                tracing::debug!(%error, "failed to write billing changes or close usage windows in the usage stream");
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -141,7 +141,7 @@ impl UsageMeter {
                     .propose_change(Change::billing(BillingChange::Published(last_written_fact), None))
                     .await
                 {
-                    tracing::debug!(%error, "failed to remove published billing changes from the catalog");
+                    tracing::debug!(%error, "failed to clean up billing changes in the catalog after writing them to the usage stream");
                 }
             }
         }

@@ -172,9 +172,9 @@ impl UsageMeter {
                     return Ok(());
                 }
                 format!(
-                    "cannot seal the invoice: only {region} has all of the invoice's usage, and a second \
-                     region must have it too. Run `meridian lag` to see why the other regions are not \
-                     mirroring"
+                    "cannot seal the invoice: its usage must be mirrored to a second region, but is \
+                     complete only in region {region}. Run `meridian lag` to see why the other regions \
+                     are not mirroring"
                 )
             }
             None => format!("some nodes of region {region} do not have the latest usage yet; wait"),

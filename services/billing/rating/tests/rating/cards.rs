@@ -69,7 +69,7 @@ fn errors_have_line_number_and_remedy() {
         (with_extra("region = \"e u\""), 8, "`region`"),
         (with_extra("model = \"tiered\""), 8, "expected flat, graduated"),
         (with_extra("tiers = []"), 8, "set `model = \"graduated\"`"),
-        (with_extra("model = \"package\"\nsize = 0.5"), 9, "is empty"),
+        (with_extra("model = \"package\"\nsize = 0.5"), 9, "is too small"),
         (
             with_extra("[[period.price]]\nmeter = \"requests\"\nunit = \"request\"\nprice = 2"),
             9,
@@ -144,7 +144,7 @@ fn rate_card_edit_may_change_only_unbilled_months() {
         ("amount = 6000", "amount = 5000", "2026-11", "commitment \"2026\" changes"),
         ("until = 2026-03-31", "until = 2026-05-31", "2026-03", "credit \"welcome\" changes"),
         ("amount = 100", "amount = 200", "2025-12", "add another credit with `from = 2026-02-01`"),
-        ("minimum = 50", "minimum = 49", "2025-12", "the minimum changes"),
+        ("minimum = 50", "minimum = 49", "2025-12", "the monthly minimum changes"),
         (
             "from = 2026-07-01",
             "from = 2026-07-01\nuntil = 2026-08-31",

@@ -69,20 +69,20 @@ impl ServiceMapping {
                 None => missing_meters.push(name),
                 Some(meter) if meter.problems.is_empty() => {}
                 Some(meter) => problems.push(format!(
-                    "the service's meter {name} would bill wrong amounts: {}",
+                    "meter {name} is misconfigured in the billing service and would bill wrong amounts: {}",
                     meter.problems.join(", and ")
                 )),
             }
         }
         if !missing_meters.is_empty() {
             problems.push(format!(
-                "the service has no meter for {}; create the missing meters in the service, or remove \
+                "the billing service has no meter for {}; create the missing meters there, or remove \
                  them from `meters`",
                 listed(missing_meters)
             ));
         }
         if problems.is_empty() {
-            return Ok("the service is reachable and has a sum meter for each exported meter".to_owned());
+            return Ok("the billing service is reachable, and each exported meter exists there and sums its usage".to_owned());
         }
         Err(problems.join("; "))
     }

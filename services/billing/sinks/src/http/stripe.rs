@@ -73,7 +73,8 @@ pub(super) async fn send(
         let usage = &event.usage.entry;
         if usage.from.0 > SystemClock.now().0.saturating_add(MAX_EVENT_LEAD_MS) {
             let reason = format!(
-                "the usage from {} is ahead of this machine's clock, and Stripe rejects future timestamps",
+                "cannot send the usage from {} yet: that time is ahead of this machine's clock, and \
+                 Stripe rejects future timestamps",
                 format_rfc3339(usage.from)
             );
             return Err(DeliveryError::retryable(reason));

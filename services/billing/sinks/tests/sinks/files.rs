@@ -108,7 +108,7 @@ async fn rejects_locked_mismatched_or_corrupt_state_file() {
         "sinks.toml",
         &sink_toml("lago", &webhook.url, "").replace("name = 'lago'", "name = 'webhook'"),
     );
-    assert_rejected(&stream, "was previously of kind webhook").await;
+    assert_rejected(&stream, "was previously used for a sink of kind webhook").await;
     fixture.write_file("sinks.state", "{\"version\": 2, \"sinks\": {}}");
     assert_rejected(&stream, "a newer release").await;
     fixture.write_file("sinks.state", "{\"vers");

@@ -167,7 +167,7 @@ async fn check_detects_misconfigured_meters() {
             service.state().meter_settings = json!({ *setting: value });
             let error = fixture.check(&FakeUsageStream::new()).await.unwrap_err();
             assert!(
-                error.contains(&format!("meridian_egress would bill wrong amounts: {setting}")),
+                error.contains(&format!("meridian_egress is misconfigured in the billing service and would bill wrong amounts: {setting}")),
                 "{error}"
             );
         }

@@ -181,7 +181,7 @@ fn node_certificate_is_checked_against_local_ca() {
         &error,
         &[
             "the certificate in",
-            "own.crt is signed by an unknown CA, which is not among the CAs in",
+            "own.crt is signed by an unknown CA (checked against the CAs in",
             "ca.crt",
         ],
     );

@@ -40,7 +40,7 @@ async fn rejects_wrong_host_and_untrusted_server() {
         rejection_messages(&server, &other_pki.anonymous_client(), &host_identity("localhost")).await;
     assert_contains_all(
         &client_error,
-        &["the server's certificate is signed by an unknown CA, which is not among the CAs in", "ca.crt"],
+        &["the server's certificate is signed by an unknown CA (checked against the CAs in", "ca.crt"],
     );
     assert_contains_all(&server_error, &["it does not trust the CA of the presented certificate"]);
 }
@@ -155,7 +155,7 @@ async fn node_and_client_certificates_are_not_interchangeable() {
         rejection_messages(&server, &untrusted_client.unwrap(), &host_identity("localhost")).await;
     assert_contains_all(
         &server_error,
-        &["the client's certificate is signed by an unknown CA, which is not among the CAs in"],
+        &["the client's certificate is signed by an unknown CA (checked against the CAs in"],
     );
     let server_cert_client = ClientTls::read(pki.issue_server_files()).unwrap();
     let (server_error, _) =

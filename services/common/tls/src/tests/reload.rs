@@ -84,7 +84,7 @@ async fn ca_rotation_disconnects_clients_of_removed_ca() {
     assert_eq!(server.refresh(), Ok(true));
     assert_contains_all(
         &wait_for_close_error(&mut old_server_side).await,
-        &["is signed by an unknown CA, which is not among the CAs in"],
+        &["is signed by an unknown CA (checked against the CAs in"],
     );
     assert_contains_all(
         &wait_for_close_error(&mut resumed_server_side).await,

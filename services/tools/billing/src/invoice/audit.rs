@@ -76,8 +76,8 @@ async fn check_usage_access(client: &Client) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!(
-        "cannot read stream {stream} (the usage of all tenants): permission denied; add --at-node to run \
-         the computation on a node"
+        "permission denied on stream {stream}, which holds the usage of all tenants; add --at-node to \
+         run the computation on a node instead"
     );
     Err(Failure { exit: Exit::Rejected, message })
 }

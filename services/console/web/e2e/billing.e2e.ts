@@ -139,7 +139,7 @@ test('shows published events as usage and spend, at a shareable URL', async () =
   const sealed = async () =>
     Date.parse(
       (await page
-        .getByText(/^Sealed through/)
+        .getByText(/^Usage is final up to/)
         .locator('time')
         .getAttribute('title')) ?? '',
     );
@@ -218,7 +218,7 @@ test('seals, downloads, replays, traces and credits an invoice', async () => {
     .waitFor();
   await page.keyboard.press('Escape');
 
-  await button('Credit note…').click();
+  await button('Create credit note…').click();
   await field('Amount').fill('0.10');
   await field('Reason').fill('Goodwill');
   await confirm('INV-000001', 'Issue credit note');
@@ -256,7 +256,7 @@ test('an organisation owner can only read invoices and manage budgets', async ()
   await tab('Invoices');
   await link('INV-000001').click();
   await definition('Total after credits').waitFor();
-  expect(await button('Credit note…').count()).toBe(0);
+  expect(await button('Create credit note…').count()).toBe(0);
   await link('list, version 2').click();
   await page.getByText('price = 0.05').waitFor();
   expect(await button('Edit…').count()).toBe(0);

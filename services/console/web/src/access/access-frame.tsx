@@ -77,8 +77,9 @@ export function AuthDisabledPanel() {
       </p>
       <ol className="stack tight">
         <li>
-          Create an owner: add a <Link to="/access/grants">grant</Link> of the owner role on cluster, then an{' '}
-          <Link to="/access/keys">API key</Link>. Until authentication is enabled, nodes accept any key.
+          Create an owner: <Link to="/access/grants">grant</Link> a user the owner role on the cluster, then
+          create the user's <Link to="/access/keys">API key</Link>. Until authentication is enabled, nodes
+          accept any key.
           <CommandLine words={['grant', 'create', 'user:ada@example.com', 'owner', 'cluster']} />
           <CommandLine words={['api-key', 'create', 'user:ada@example.com', '--file', 'ada.key']} />
         </li>

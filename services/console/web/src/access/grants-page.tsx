@@ -150,7 +150,7 @@ function CreateDialog({ initial, principals, onClose }: CreateDialogProps) {
       />
       <TextField
         label="Resource"
-        hint={`${RESOURCE_SYNTAX} The stream does not have to exist yet.`}
+        hint={`Enter ${RESOURCE_SYNTAX} The stream does not have to exist yet.`}
         error={resourceError(resource, role)}
         isRequired
         placeholder="default/orders"

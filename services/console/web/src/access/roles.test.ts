@@ -34,6 +34,6 @@ test('validates principals and resources', () => {
   expect(resourceError('a/b@c', 'consumer')).toBeUndefined();
   expect(resourceError('a/b@c', 'publisher')).toContain('viewer or consumer');
   expect(resourceError('cluster', 'billing')).toBeUndefined();
-  expect(resourceError('shop/*', 'billing')).toContain('only on cluster');
+  expect(resourceError('shop/*', 'billing')).toContain('only on the whole cluster');
   expect([isRole('owner'), isRole('toString')]).toEqual([true, false]);
 });

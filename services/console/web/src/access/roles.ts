@@ -48,7 +48,7 @@ export const RESOURCE_SYNTAX = 'cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX*
 /** Returns an error message if the resource is invalid, or if `role` cannot be granted on it. */
 export function resourceError(resource: string, role?: Role): string | undefined {
   if (resource === '' || resource === 'cluster') return undefined;
-  if (role === 'billing') return 'The billing role can be granted only on cluster.';
+  if (role === 'billing') return 'The billing role can be granted only on the whole cluster.';
   if (!/^[\w][\w.-]*\/(\*|[\w][\w.-]*(\*|@[\w][\w.-]*)?)$/.test(resource))
     return `Expected ${RESOURCE_SYNTAX}`;
   const isRead = role === undefined || role === 'viewer' || role === 'consumer';

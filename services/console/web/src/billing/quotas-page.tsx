@@ -37,7 +37,7 @@ import { useBillingSearch } from './use-billing-search';
 const key = ({ holder, limit }: LimitRow) => `${holder} ${limit.flag}`;
 const usedPercent = ({ used, max }: LimitRow) => (used === undefined ? undefined : percentage(used, max));
 const enforcement = ({ limit, isReached }: LimitRow) =>
-  isReached ? (isRate(limit) ? 'throttled' : 'rejected') : '';
+  isReached ? (isRate(limit) ? 'requests throttled' : 'requests rejected') : '';
 const searchTexts = (row: LimitRow) => [key(row), enforcement(row)];
 
 /** Lists the quotas of tenants and principals, and shows which are being enforced. */
@@ -74,7 +74,8 @@ export function QuotasPage() {
     >
       {limitedHolders.length > 0 && (
         <p className="notice" role="status">
-          Throttled or rejected in the last 10 seconds: {limitedHolders.slice(0, 10).join(', ')}
+          Quotas throttled or rejected requests in the last 10 seconds for:{' '}
+          {limitedHolders.slice(0, 10).join(', ')}
           {limitedHolders.length > 10 && ` and ${limitedHolders.length - 10} more`}.
         </p>
       )}

@@ -78,8 +78,8 @@ function ReconciliationReport({
       </Panel>
       <Panel title="Cross-checks">
         <p className="muted">
-          Each row compares two independent counts of the same usage. They are read at different times, so
-          they can differ while events are flowing. Invoices are based on the log.
+          Each row compares two independent counts of the same usage. The counts are read at different times,
+          so they can differ while events are flowing. Invoices are based on the counts from the log.
         </p>
         {sums.length === 0 ? (
           <EmptyState>No usage recorded in {month}.</EmptyState>

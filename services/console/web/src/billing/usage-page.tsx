@@ -109,12 +109,12 @@ function Usage({ metering, regions }: { metering: Metering; regions: readonly Re
         <DescriptionList
           rows={[
             ['Metered since', <Time key="since" at={metering.sinceMs} />],
-            ['Window length', formatDuration(metering.windowMs)],
+            ['Metering window', formatDuration(metering.windowMs)],
             ...regions.map(
               ({ region: name, throughMs }) =>
                 [
-                  `Region ${name} sealed through`,
-                  throughMs === 0n ? 'no sealed windows yet' : <Time key={name} at={throughMs} />,
+                  `Usage in ${name} is final up to`,
+                  throughMs === 0n ? 'no final usage yet' : <Time key={name} at={throughMs} />,
                 ] as const,
             ),
           ]}
@@ -125,14 +125,14 @@ function Usage({ metering, regions }: { metering: Metering; regions: readonly Re
 }
 
 function SealStatus({ month, throughMs }: { month: string; throughMs: bigint }) {
-  if (throughMs >= monthBounds(month)[1]) return <StatusBadge tone="good">All windows sealed</StatusBadge>;
+  if (throughMs >= monthBounds(month)[1]) return <StatusBadge tone="good">Usage is final</StatusBadge>;
   return (
     <StatusBadge tone="busy">
       {throughMs === 0n ? (
-        'No windows sealed yet'
+        'No usage is final yet'
       ) : (
         <>
-          Sealed through <Time at={throughMs} />; later usage may still increase
+          Usage is final up to <Time at={throughMs} />; later usage may still increase
         </>
       )}
     </StatusBadge>
@@ -260,7 +260,8 @@ function Adjustments({ adjustments }: { adjustments: readonly UsageAdjustment[] 
   return (
     <Panel title="Adjustments">
       <p className="muted">
-        Usage that arrived after its window was sealed (latest 100 entries). The totals above include it.
+        Usage that arrived after its metering window was finalised (latest 100 entries). The totals above
+        include it.
       </p>
       <DataTable
         label="List of adjustments"

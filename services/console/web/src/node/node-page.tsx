@@ -100,11 +100,11 @@ function NodeFacts({ response: { node, usage } }: { response: GetNodeResponse })
               `${formatPercent(1 - Number(usage.diskFreeBytes) / Number(usage.diskBytes || 1n))} of ${formatBytes(usage.diskBytes)} used`,
           ],
           [
-            'Disk full',
+            'Disk forecast',
             usage &&
               (usage.fullInMs === undefined
-                ? 'not at the current rate'
-                : `in ${formatDuration(usage.fullInMs)} at the current rate`),
+                ? 'usage is not growing'
+                : `full in ${formatDuration(usage.fullInMs)} at the current rate`),
           ],
           ['Stored data (events and index)', usage && formatBytes(usage.storedBytes)],
           ['Client address', node && <code>{node.endpoint}</code>],
@@ -134,8 +134,8 @@ function Settings({ toml, search }: { toml: string; search: string | undefined }
     <>
       <div className="row">
         <p className="muted">
-          The effective configuration, including defaults. Secrets are omitted. Settings under limits restrict
-          clients.
+          The effective configuration, including defaults. Secrets are omitted. Client limits are in the{' '}
+          <code>limits</code> section.
         </p>
         <CopyButton text={toml} label="Copy as node.toml" />
       </div>

@@ -21,7 +21,7 @@ export function clusterHealth(
   const problems = [
     unreachable.length > 0 && `${names(unreachable)} ${unreachable.length === 1 ? 'is' : 'are'} unreachable`,
     dead.length > 0 && `${pluralise(dead.length, 'node')} dead`,
-    full.length > 0 && `${pluralise(full.length, 'disk')} full within a day`,
+    full.length > 0 && `${pluralise(full.length, 'disk')} will be full within a day`,
     missing.length > 0 && `${missing.join(', ')} ${missing.length === 1 ? 'has' : 'have'} missed events`,
     links('bad').length > 0 && `${pluralise(links('bad').length, 'link', 'links')} not replicating`,
   ].filter((fault) => fault !== false);

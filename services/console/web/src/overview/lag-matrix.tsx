@@ -21,8 +21,8 @@ export function LagMatrix({ overview }: { overview: Overview }) {
   return (
     <>
       <p className="muted">
-        Rows are origin regions, and columns are the regions that mirror them. Select a cell to see the last
-        hour.
+        Each cell shows replication from the region in its row to the region in its column. Select a cell to
+        see the last hour.
       </p>
       <ScrollFrame label="Replication lag between regions">
         <table className={isDense ? `${styles.matrix} ${styles.dense}` : styles.matrix}>
@@ -73,7 +73,7 @@ interface CellProps {
 }
 
 function Cell({ link, isOwn, unreachable, isDense }: CellProps) {
-  if (isOwn) return <td className={styles.own}>origin</td>;
+  if (isOwn) return <td className={styles.own}>same region</td>;
   if (link === undefined) return <td>–</td>;
   const { word, tone } = linkState(link, unreachable);
   const linkLag = replicationLag(link);

@@ -51,7 +51,7 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
           {ageMs === undefined
             ? 'No status reported yet'
             : `Last status reported ${formatDuration(ageMs)} ago`}
-          {region.unreachable !== '' && `: ${region.unreachable}`}
+          {region.unreachable !== '' && `. Error: ${region.unreachable}`}
         </p>
       )}
       {missed > 0 && (
@@ -84,7 +84,7 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
             values={bucketMaxima(history, overview.nowMs, BUCKET_COUNT, (sample) => sample.published?.events)}
           />
         </dd>
-        <dt>At risk</dt>
+        <dt>RPO trend</dt>
         <dd className="muted">last hour</dd>
         <dd>
           <Sparkline
@@ -98,7 +98,7 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
           <>
             <dt>Disk full</dt>
             <dd>{formatDiskFull(full.usage, overview.nowMs)}</dd>
-            <dd className="muted">first: {nameOf(full.node.id)}</dd>
+            <dd className="muted">on {nameOf(full.node.id)}</dd>
           </>
         )}
       </dl>
@@ -122,7 +122,7 @@ function NodeChip({ row: { node, usage }, nameOf }: { row: WorldNode; nameOf: No
           <Icon name={NODE_TONES[state]} />
         </span>
         {nameOf(node.id)}
-        {state !== 'live' && ` ${state}`}
+        {state !== 'live' && ` (${state})`}
         {used !== undefined &&
           (isFullSoon(usage) ? (
             <StatusBadge tone="bad">disk full in {formatDuration(usage?.fullInMs ?? 0n)}</StatusBadge>

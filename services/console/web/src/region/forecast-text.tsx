@@ -15,7 +15,7 @@ export function ForecastText({ forecast, state }: { forecast: Forecast; state: R
       {forecast.rejection !== undefined && (
         <div className="error-alert">
           <Icon name="bad" />
-          <p>This request will be rejected: {forecast.rejection}</p>
+          <p>This request will be rejected. {forecast.rejection}</p>
         </div>
       )}
     </div>

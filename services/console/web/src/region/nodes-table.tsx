@@ -35,7 +35,7 @@ export function NodesTable({ rows, held, nameOf, nowMs, canOperate, onAction }: 
               <Link to="/node" search={{ id: node.id }}>
                 {nameOf(node.id)}
               </Link>{' '}
-              {nameOf(node.id) !== numberedName(node.id) && <span className="muted">{node.id}</span>}
+              {nameOf(node.id) !== numberedName(node.id) && <span className="muted">ID {node.id}</span>}
             </span>
           ),
       },

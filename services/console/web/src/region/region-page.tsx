@@ -128,7 +128,7 @@ export function RegionPage() {
               full?.node &&
                 `${state.nameOf(full.node.id)} ${formatDiskFull(full.usage, nowMs)}, at the current rate`,
             ],
-            ['Incarnation', region.incarnation],
+            ['Incarnation (increases with each restore)', region.incarnation],
             ['Replication factor', topology.data?.replication],
           ]}
         />

@@ -9,7 +9,7 @@ import { ForecastText } from './forecast-text';
 
 const FIELDS = [
   ['node', 'New node ID', 'Must never have been used in this cluster.'],
-  ['disk', 'Disk UUID', 'The last UUID printed by meridian format on the new machine.'],
+  ['disk', 'Disk UUID', 'The last UUID that “meridian format” prints on the new machine.'],
   ['peer', 'Peer address', 'The address that other nodes connect to: http://HOST:PORT or https://HOST:PORT.'],
   ['client', 'Client address', 'The address that clients connect to: http://HOST:PORT or https://HOST:PORT.'],
 ] as const;

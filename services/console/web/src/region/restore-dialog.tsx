@@ -166,8 +166,10 @@ function PlanText({
               <td>
                 {region}/{number}
               </td>
-              <td>{node === undefined ? 'nothing' : `up to entry ${formatCount(through)}`}</td>
-              <td>{node === undefined ? 'no reachable node has this shard' : `${nameOf(node)} in ${of}`}</td>
+              <td>{node === undefined ? 'nothing' : `up to log entry ${formatCount(through)}`}</td>
+              <td>
+                {node === undefined ? 'no reachable node has this shard' : `${nameOf(node)} in region ${of}`}
+              </td>
             </tr>
           ))}
         </tbody>
@@ -177,7 +179,7 @@ function PlanText({
         {missing === undefined
           ? 'unknown, because no other region is reachable.'
           : missing.events === 0n
-            ? 'none known. Events that the lost nodes acknowledged but never reported to another node are lost.'
+            ? 'none detected. However, any events that the lost nodes acknowledged but never reported to another node cannot be recovered.'
             : `at least ${pluralise(missing.events, 'event')} (${formatBytes(missing.bytes)}) that the region reported but no reachable node has.`}
         {gone.length > 0 && ` ${pluralise(gone.length, 'shard')} will start empty.`}
       </p>

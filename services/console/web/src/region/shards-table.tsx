@@ -48,14 +48,14 @@ export function ShardsTable({ rows, nameOf, sort, onSort, onMove }: ShardsTableP
       },
       {
         id: 'end',
-        header: 'Entries',
+        header: 'Log entries',
         numeric: true,
         sortBy: ({ end }) => end,
         cell: ({ end }) => formatCount(end),
       },
       {
         id: 'epoch',
-        header: 'Epoch',
+        header: 'Leader epoch',
         numeric: true,
         sortBy: ({ epoch }) => epoch,
         cell: ({ epoch }) => formatCount(epoch),

@@ -115,7 +115,7 @@ function DeletedStream({ row, tenant, onForget }: DeletedStreamProps) {
             {pluralise(events, 'event')} arrived after the deletion:{' '}
             {regions
               .filter(([, since]) => since > 0n)
-              .map(([region, since]) => `${formatCount(since)} in ${region}`)
+              .map(([region, since]) => `${formatCount(since)} in region ${region}`)
               .join(', ')}
             .
           </p>

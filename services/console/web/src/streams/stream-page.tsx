@@ -146,7 +146,7 @@ function Regions({ samples }: { samples: readonly SizeSample[] }) {
                     <td className="number">
                       {growthRate === undefined
                         ? '…'
-                        : `${formatEventRate(growthRate.events)} ${formatByteRate(growthRate.bytes)}`}
+                        : `${formatEventRate(growthRate.events)}, ${formatByteRate(growthRate.bytes)}`}
                     </td>
                     <td>
                       <Sparkline

@@ -61,9 +61,9 @@ test('formats durations with one or two units', () => {
 
 test('keeps one decimal for small rates', () => {
   expect([formatEventRate(0), formatEventRate(0.25), formatEventRate(1234.4)]).toEqual([
-    '0/s',
-    '0.3/s',
-    '1,234/s',
+    '0 events/s',
+    '0.3 events/s',
+    '1,234 events/s',
   ]);
   expect([formatByteRate(1536.2), formatPercent(0.256)]).toEqual(['1.5 KiB/s', '26%']);
 });

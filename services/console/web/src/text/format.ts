@@ -53,10 +53,10 @@ function formatTwoUnits(ms: number, large: number, name: string, small: number, 
   return rest === 0 ? whole : `${whole} ${rest} ${smallName}`;
 }
 
-/** `1234.4` → `1,234/s`. Rates below ten keep one decimal. */
+/** `1234.4` → `1,234 events/s`. Rates below ten keep one decimal. */
 export function formatEventRate(perSecond: number): string {
   const digits = perSecond > 0 && perSecond < 10 ? perSecond.toFixed(1) : formatCount(Math.round(perSecond));
-  return `${digits}/s`;
+  return `${digits} events/s`;
 }
 
 export function formatByteRate(perSecond: number): string {

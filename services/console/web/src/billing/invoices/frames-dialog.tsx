@@ -56,7 +56,8 @@ export function FramesDialog({
         ) : (
           <p role="status">
             <StatusBadge tone={isSame ? 'good' : 'bad'}>
-              {pluralise(first.count, 'frame')} with a total of {formatExactCount(line.meter, first.counted)}.{' '}
+              {pluralise(first.count, 'usage frame')} with a total of{' '}
+              {formatExactCount(line.meter, first.counted)}.{' '}
               {isSame
                 ? 'This matches the invoice line.'
                 : `This does not match the invoice line, which bills ${groupDigits(first.line?.counted ?? '')}.`}

@@ -74,7 +74,7 @@ function Document({ title, invoiceRef }: { title: string; invoiceRef: InvoiceRef
       needs="ownsOrganisation"
       headerExtra={
         canCredit ? (
-          <DialogButton dialog="credit">Credit note…</DialogButton>
+          <DialogButton dialog="credit">Create credit note…</DialogButton>
         ) : (
           canManageBilling &&
           isDraft && (
@@ -142,7 +142,9 @@ function InvoiceSummary({
         number === '' ? (
           <StatusBadge tone="busy">Draft: updated as usage accrues</StatusBadge>
         ) : (
-          <StatusBadge tone="good">{early ? 'Sealed early' : 'Sealed'}</StatusBadge>
+          <StatusBadge tone="good">
+            {early ? 'Sealed early (finalised before all usage was recorded)' : 'Sealed (finalised)'}
+          </StatusBadge>
         )
       }
     >

@@ -33,8 +33,8 @@ export function VerificationPanel({ invoice: { number, digest } }: { invoice: In
       <ErrorAlert apiError={replay.apiError} />
       <div role="status">{results && <ReplayResult result={results} />}</div>
       <p className="muted">
-        Replay makes this node recompute the invoice from the first usage frame. To verify the invoice
-        independently, run this command with read access to system/usage:
+        Replay recomputes the invoice on this node from the raw usage records (usage frames). To verify the
+        invoice independently, run this command with read access to system/usage:
       </p>
       <CommandLine words={['invoice', 'replay', number]} />
     </Panel>
@@ -49,13 +49,13 @@ function ReplayResult({
   if (differences.length === 0 && sealedDigest === replayedDigest)
     return (
       <StatusBadge tone="good">
-        Verified: the invoice recomputed from {pluralise(frames, 'frame')} is byte-identical.
+        Verified: the invoice recomputed from {pluralise(frames, 'usage frame')} is byte-identical.
       </StatusBadge>
     );
   return (
     <>
       <StatusBadge tone="bad">
-        Mismatch: the invoice recomputed from {pluralise(frames, 'frame')} has the digest{' '}
+        Mismatch: the invoice recomputed from {pluralise(frames, 'usage frame')} has the digest{' '}
         <code>{replayedDigest}</code>.
       </StatusBadge>
       <ul>

@@ -22,7 +22,7 @@ export function EventDialog({ source, item, origins, onClose }: EventDialogProps
   const { event, partition, hlc } = item;
   const fileName = `${source.stream}-${partition}-${item.region}-${event.offset}`;
   return (
-    <Dialog title={`Event ${formatCount(event.offset)}`} onClose={onClose} wide>
+    <Dialog title={`Event at offset ${formatCount(event.offset)}`} onClose={onClose} wide>
       <div className="stack">
         <DescriptionList
           rows={[

@@ -135,9 +135,9 @@ function EventsPanel({ source, from: selected, origins, onRestart }: EventsPanel
       </label>
       {isLatest && (
         <p className="muted">
-          Shows the latest event for each key that is not deleted, plus all events without a key. New events
-          follow as they are published, so a key can appear again. An event without a value (a tombstone)
-          deletes its key.
+          Shows the latest event for each key, plus all events without a key. A key is omitted if its latest
+          event is a tombstone (an event without a value). New events then appear as they are published, so a
+          key can appear again.
         </p>
       )}
       <div className="row">

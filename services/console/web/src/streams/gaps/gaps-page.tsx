@@ -52,8 +52,8 @@ function Gaps({ tenant }: { tenant: string }) {
       }
     >
       <p>
-        Events are retained for a disconnected region, up to a limit. If the region is disconnected for too
-        long, it skips the events that were deleted. These gaps are listed here.
+        This page lists events that were deleted before a region could mirror them. While a region is
+        disconnected, the other regions retain events for it, but only up to a limit.
       </p>
       <StaleDataNotice
         query={{ data: isLoading || apiError !== undefined ? undefined : rows, at, apiError }}

@@ -28,7 +28,7 @@ test("sums a region's lanes into one row", () => {
   );
   expect(row).toMatchObject({ events: 8n, bytes: 80n, oldestMs: 8n * DAY, hasLimit: true });
   expect(row.retention).toBe('7 d, up to 1.0 GiB per lane');
-  expect(searchTexts(row)).toEqual(['in 5 d, or at 1.0 GiB per lane']);
+  expect(searchTexts(row)).toEqual(['in 5 d, or when a lane exceeds 1.0 GiB']);
 });
 
 test('explains due deletions, unmirrored events first', () => {

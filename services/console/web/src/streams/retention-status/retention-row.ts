@@ -69,7 +69,7 @@ function deletions({ lanes, retentionMs, retentionBytes, nowMs }: GetRetentionRe
   const left = retentionMs === undefined ? undefined : first + retentionMs - nowMs;
   const when = [
     left === undefined ? '' : `in ${formatDuration(left)}`,
-    retentionBytes === undefined ? '' : `at ${formatBytes(retentionBytes)} per lane`,
+    retentionBytes === undefined ? '' : `when a lane exceeds ${formatBytes(retentionBytes)}`,
   ].filter((text) => text !== '');
   return when.length === 0 ? [] : [{ tone: 'quiet', text: when.join(', or ') }];
 }

@@ -42,8 +42,8 @@ function VerificationPanel({ source }: { source: StreamRef }) {
     <Panel title="Verify mirrors">
       <p>
         Checks that every region stores the same bytes. Each region reads the stream from disk and computes a
-        digest, and the digests are compared. Publishing takes priority over verification. Leaving this page
-        cancels the check.
+        digest for each lane (one region's events in one partition), and the digests are compared. Publishing
+        takes priority over verification. Leaving this page cancels the check.
       </p>
       <div className="row">
         <button
@@ -122,7 +122,7 @@ function Lanes({ report }: { report: Report }) {
       ...report.regions.map(
         ({ region }, index): Column<LaneReport> => ({
           id: `in ${region}`,
-          header: `In ${region}`,
+          header: `Region ${region}`,
           cell: ({ copies }) => (
             <MirrorCell
               copy={copies[index]}
@@ -133,7 +133,7 @@ function Lanes({ report }: { report: Report }) {
       ),
       {
         id: 'digest',
-        header: 'BLAKE3',
+        header: 'Digest (BLAKE3)',
         cell: ({ agree, copies }) => {
           const digest = copies.find((copy) => copy.digest !== undefined)?.digest;
           return agree ? <code title={digest}>{digest?.slice(0, 16)}</code> : '–';

@@ -25,7 +25,7 @@ const (
 
 var apiKeyPattern = regexp.MustCompile(`^mk_([0-9a-f]{16})_[0-9a-f]{64}$`)
 
-const invalidKeyMessage = "invalid API key: expected mk_, 16 hex digits, _ and 64 hex digits, as printed by `meridian api-key create`"
+const invalidKeyMessage = "invalid API key: expected mk_<16 hex digits>_<64 hex digits>, as printed by `meridian api-key create`"
 
 // apiKey is the API key sent with each call. A key file is reloaded periodically, so keys can be rotated without a restart.
 type apiKey struct {

@@ -18,7 +18,7 @@ pub struct KeyId(pub u64);
 pub enum KeyError {
     /// The text is not a valid API key.
     #[error(
-        "invalid API key: expected mk_, 16 hex digits, _ and 64 hex digits, as printed by `meridian \
+        "invalid API key: expected mk_<16 hex digits>_<64 hex digits>, as printed by `meridian \
          api-key create`"
     )]
     Key,

@@ -17,7 +17,7 @@ use crate::billing::visibility::billing_view;
 const MAX_CARDS_PER_PAGE: u32 = 50;
 
 fn card_error(reason: Reason, name: &str, error: impl Display) -> ApiError {
-    ApiError::new(reason, format!("rate card {name}: {error}"))
+    ApiError::new(reason, format!("rate card {name:?}: {error}"))
 }
 
 /// Rejects a card that would change the prices of an already sealed month.

@@ -8,7 +8,7 @@ import {
   WorldLinkSchema,
 } from '../gen/meridian/v1/cluster_pb';
 import { dataAtRisk } from './data-at-risk';
-import { nodeState, pickRegionNode } from './node-state';
+import { countDownNodes, nodeState, pickRegionNode } from './node-state';
 import { formatReplicationLag, linkState, replicationLag } from './replication-lag';
 
 test('describes known and unknown data at risk', () => {
@@ -68,6 +68,8 @@ test('derives one state per node and picks a live node for a region', () => {
   expect(nodeState({ joining: false, joined: true, live: true, draining: true, cutOff: false })).toBe(
     'draining',
   );
+  const nodes = [node(1, false), node(2, true), node(3)].map((node) => ({ node }) as never);
+  expect(countDownNodes(nodes)).toBe(1);
   expect(pickRegionNode([node(1, false), node(2, true), node(3, true)], 'us', 2)).toBe(3);
   expect(pickRegionNode([node(1, false), node(2, true)], 'us', 2)).toBe(2);
   expect(pickRegionNode([node(1, false)], 'us')).toBe(1);

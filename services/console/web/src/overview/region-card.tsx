@@ -5,6 +5,7 @@ import { bucketMaxima, type Overview } from '../cluster/history';
 import { MissedLink } from '../cluster/missed-link';
 import type { NodeNames } from '../cluster/node-names';
 import { NODE_TONES, nodeState } from '../cluster/node-state';
+import { RegionBadge } from '../cluster/region-badge';
 import type { WorldNode, WorldRegion } from '../gen/meridian/v1/cluster_pb';
 import { formatByteRate, formatDuration, formatEventRate, formatPercent } from '../text/format';
 import { Icon } from '../ui/icon';
@@ -38,13 +39,7 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
             {name}
           </Link>
         </h2>
-        {isUnreachable(region) ? (
-          <StatusBadge tone="bad" title={region.unreachable}>
-            Unreachable
-          </StatusBadge>
-        ) : (
-          <StatusBadge tone="good">Healthy</StatusBadge>
-        )}
+        <RegionBadge region={region} />
       </header>
       {isUnreachable(region) && (
         <p className={styles.age}>

@@ -5,6 +5,7 @@ import { isUnreachable, regionDataAtRisk } from '../cluster/data-at-risk';
 import { firstToFill, formatDiskFull } from '../cluster/disk';
 import { bucketMaxima, HOUR_MS } from '../cluster/history';
 import { MissedLink } from '../cluster/missed-link';
+import { RegionBadge } from '../cluster/region-badge';
 import { useRetainedData } from '../cluster/use-retained-data';
 import type { RegionSample } from '../gen/meridian/v1/cluster_pb';
 import {
@@ -77,11 +78,7 @@ export function RegionPage() {
       title={`Region ${name}`}
       headerExtra={
         <>
-          {isUnreachable(region) ? (
-            <StatusBadge tone="bad">Unreachable</StatusBadge>
-          ) : (
-            <StatusBadge tone="good">Healthy</StatusBadge>
-          )}
+          <RegionBadge region={region} />
           {canOperate && (
             <span className="row">
               <button type="button" onClick={() => open('replicas')}>

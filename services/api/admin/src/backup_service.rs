@@ -45,8 +45,9 @@ impl BackupApi {
         let (completed_events, job_count) = (range_lengths.fold(0, u64::saturating_add), request.jobs.len());
         if completed_events > MAX_RESTORED_COMPLETED_EVENTS || job_count > MAX_RESTORED_JOBS {
             return Err(invalid(format!(
-                "the request is too large: it restores {completed_events} completed events (limit \
-                 {MAX_RESTORED_COMPLETED_EVENTS}) and {job_count} jobs (limit {MAX_RESTORED_JOBS})"
+                "cannot restore the queue: the request is too large, with {completed_events} completed \
+                 events (limit {MAX_RESTORED_COMPLETED_EVENTS}) and {job_count} jobs (limit \
+                 {MAX_RESTORED_JOBS})"
             )));
         }
         self.0.gateway().check_disk_space(self.0.groups().shard_of_group(&id))?;

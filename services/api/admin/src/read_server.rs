@@ -222,7 +222,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let response = admin.reads().handle_origin_ends(request).await?;
-        response.map(Response::new).ok_or_else(|| Status::unimplemented("the stream's origin region runs release 0.2.0, which does not support this request"))
+        response.map(Response::new).ok_or_else(|| Status::unimplemented("the stream's origin region runs Meridian 0.2.0, which cannot report the stream's end offsets to \
+         other regions"))
     }
 
     async fn read_digest(

@@ -114,8 +114,8 @@ impl Gateway {
         if !self.catalog().state().has_level(level) && self.catalog().leader().is_none() {
             let level = level.number();
             let message = format!(
-                "this request requires feature level {level}, but the cluster cannot raise its level \
-                 while the catalog has no leader. Retry when a majority of the regions is reachable"
+                "this request requires feature level {level}, and the cluster cannot move to that level \
+                 now because the catalog has no leader. Retry when a majority of the regions is reachable"
             );
             return Err(
                 ApiError::new(Reason::CatalogUnavailable, message).retry_after(Duration::from_secs(1))

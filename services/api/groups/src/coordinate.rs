@@ -115,8 +115,8 @@ impl GroupManager {
         let stream_name = state.stream(id.stream).ok_or_else(|| {
             ApiError::new(
                 Reason::StreamNotFound,
-                "cannot find the group's stream: it was deleted, or is too new for the group coordinator \
-                 to know it",
+                "cannot find the group's stream: either the stream was deleted, or it was just created \
+                 and the group coordinator has not learned of it yet",
             )
             .retry_after(RETRY_AFTER)
         })?;

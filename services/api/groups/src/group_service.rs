@@ -51,7 +51,7 @@ pub struct ResolvedGroup {
 }
 
 pub fn unexpected_response(response: &Answer) -> ApiError {
-    ApiError::new(Reason::Internal, format!("unexpected response from the group coordinator: {response:?}"))
+    ApiError::new(Reason::Internal, format!("internal error: unexpected response from the group coordinator: {response:?}"))
 }
 
 impl GroupApi {
@@ -443,7 +443,7 @@ fn parse_cursor(row: &StreamRow, bytes: &[u8]) -> Result<Cursor, ApiError> {
         Cursor::from_bytes(bytes).map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
     if cursor.stream != row.id {
         let message = format!(
-            "the cursor belongs to the stream with id {}, but stream {} has id {}",
+            "the cursor belongs to another stream: the cursor has stream id {}, but stream {} has id {}",
             cursor.stream, row.name, row.id
         );
         return Err(ApiError::new(Reason::BadCursor, message));

@@ -29,7 +29,8 @@ pub(crate) async fn read_or_replace_membership(
         let row = stored::compare_and_swap(key, current_version, request.expected_version, replacement)
             .ok_or_else(|| {
                 let message =
-                    format!("cannot save the members of group {}: another node changed them first; reload the members", id.name);
+                    format!("cannot save the member list of group {}: another node changed the list after this \
+                     node read it", id.name);
                 ApiError::new(Reason::VersionConflict, message)
             })?;
         writer.enqueue(vec![row])

@@ -120,8 +120,9 @@ impl QueueApi {
             _ => region.to_owned(),
         };
         let message = format!(
-            "queue {} belongs to region {queue_region}, and its workers do not fail over. To enable failover, \
-             make the queue global with `meridian queue update --scope global`",
+            "queue {} belongs to region {queue_region}, so its workers do not fail over to other \
+             regions. To enable failover, make the queue global with `meridian queue update --scope \
+             global`",
             id.name
         );
         Err(ApiError::new(Reason::NotLeader, message).with("region", queue_region).retry_after(RETRY_AFTER))
@@ -199,7 +200,7 @@ impl QueueApi {
         if request.settlements.len() > MAX_EVENTS_PER_REQUEST {
             let count = request.settlements.len();
             return Err(invalid(format!(
-                "the request settles {count} events; the limit is {MAX_EVENTS_PER_REQUEST}"
+                "too many events in one Settle request: {count} events, and the limit is {MAX_EVENTS_PER_REQUEST}"
             )));
         }
         let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;

@@ -116,8 +116,8 @@ impl GroupManager {
             Some(Ask::Get(_)) => self.send_to_coordinator(&id, request).await,
             _ => Err(ApiError::new(
                 Reason::PeerRefused,
-                "cannot change this group from a node in another region: other regions can only read the \
-                 group's state",
+                "cannot change the group: the request came from a node in another region, and such nodes \
+                 have read-only access to the group",
             )),
         };
         let response = response.unwrap_or_else(|error| Answer::Error(error.into()));
@@ -266,6 +266,6 @@ fn into_result(response: v1::AskGroupResponse) -> Result<Answer, ApiError> {
     match response.answer {
         Some(Answer::Error(error)) => Err(ApiError::from_message(&error)),
         Some(response) => Ok(response),
-        None => Err(ApiError::new(Reason::Internal, "the group coordinator returned an empty response")),
+        None => Err(ApiError::new(Reason::Internal, "internal error: the group coordinator returned an empty response")),
     }
 }

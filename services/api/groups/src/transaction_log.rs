@@ -33,7 +33,8 @@ impl TransactionLog {
             FenceCause::Replaced => "a new producer was initialised with the same transactional id",
             FenceCause::TimedOut => "the transaction was open for longer than transaction.timeout.ms",
             FenceCause::Lingering => {
-                "a batch arrived after the transaction ended, or for a partition that is not in the transaction"
+                "the producer sent a batch after its transaction ended, or to a partition that it had \
+                 not added to the transaction"
             }
         };
         if self.should_log(id, why) {
@@ -93,15 +94,16 @@ fn rejection_reason(refusal: Refusal) -> Option<&'static str> {
             "the transactional id belongs to another producer, or expired because it was unused"
         }
         Refusal::WrongState => {
-            "no transaction is open, or the request tries to commit an aborted transaction or abort a \
-             committed one"
+            "the request does not match the transaction's state: no transaction is open, or the \
+             transaction has already ended with the opposite outcome (commit or abort)"
         }
         Refusal::NotOwner => {
             "the transactional id belongs to another principal, which used it first; choose another id"
         }
         Refusal::TimeoutTooLong => "transaction.timeout.ms is not between 1 ms and 15 minutes",
         Refusal::TooMuch => {
-            "too many partitions and offsets in this transaction, or in all open transactions combined"
+            "the limit on partitions and committed offsets was exceeded, either by this transaction or \
+             by all open transactions combined"
         }
     })
 }

@@ -105,7 +105,8 @@ impl GapNotices {
                 State::Stalled | State::Unspecified => {
                     "the consumer is waiting for an open transaction from an unreachable region"
                 }
-                State::Skipped => "the consumer is about to miss a transaction whose outcome is unknown",
+                State::Skipped => "the consumer is about to miss the events of a skipped transaction, which may or may not \
+                 have been committed",
                 // The client has yet to read the transaction's events, so it has missed nothing and needs no notice.
                 State::Committed if fetch_offset <= first_offset => continue,
                 State::Committed => {
@@ -115,8 +116,8 @@ impl GapNotices {
             is_new = true;
             let (client_id, address) = (self.client_id.as_str(), self.address.map(tracing::field::display));
             let client_id: String = client_id.escape_debug().take(MAX_CLIENT_ID_BYTES).collect();
-            tracing::warn!(client_id, address, %lane, offset = %fetch_offset, notice, "warning a Kafka consumer about a stalled or skipped transaction with a single \
-             UNKNOWN_SERVER_ERROR; see `meridian transaction list`");
+            tracing::warn!(client_id, address, %lane, offset = %fetch_offset, notice, "sending UNKNOWN_SERVER_ERROR once to a Kafka consumer, to alert it to a stalled or skipped \
+             transaction; for details, run `meridian transaction list`");
         }
         is_new
     }

@@ -283,9 +283,9 @@ impl AccessApi {
                 return Ok(());
             }
             let message = format!(
-                "cannot create this grant: it would break clients that connect as {principal} without a \
-                 tenant, because node {} is too old to support home tenants. Upgrade the node, or ask a \
-                 cluster owner to create the grant",
+                "cannot grant {principal} access to a second tenant: clients of this principal that do \
+                 not specify a tenant would fail, because node {} is too old to support a default (home) \
+                 tenant. Upgrade the node, or ask a cluster owner to create the grant",
                 node.id
             );
             return Err(ApiError::new(Reason::CatalogRefused, message));

@@ -92,7 +92,8 @@ impl AddressService for AddressServer {
             tracing::warn!(%node, address, why, "a running node is unreachable at its advertised address");
         }
         for UnreachedAddress { address, .. } in &newly_reachable {
-            tracing::info!(%node, address, "a node's previously unreachable address is reachable again, or is no longer advertised");
+            tracing::info!(%node, address, "a node's address is no longer reported as unreachable: the address responds again, or the \
+             node has stopped advertising it");
         }
         Ok(Response::new(v1::CheckAddressesResponse { unreached }))
     }
@@ -204,7 +205,7 @@ impl Admin {
             // Name the expected cluster and node, so that any other node at this address rejects the call.
             let cluster = self.local_node().cluster.to_string();
             let cluster =
-                cluster.parse().map_err(|_| "the cluster UUID is not a valid header value".to_owned())?;
+                cluster.parse().map_err(|_| "internal error: the cluster UUID cannot be sent in a request header".to_owned())?;
             request.metadata_mut().insert(CLUSTER_METADATA_KEY, cluster);
             request.metadata_mut().insert(NODE_METADATA_KEY, node.id.0.into());
         }

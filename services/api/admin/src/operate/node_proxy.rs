@@ -141,7 +141,8 @@ fn forward_target(
             _ => Err(ApiError::new(
                 Reason::PeerRefused,
                 format!(
-                    "this is node {} of cluster {}, but the request is addressed to a different node",
+                    "the request reached the wrong node: it is addressed to a different node or cluster, \
+                     but this is node {} of cluster {}",
                     local_node.node, local_node.cluster
                 ),
             )),

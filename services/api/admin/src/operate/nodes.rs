@@ -112,7 +112,8 @@ impl Admin {
         if let Some(replaced_node) = replaces.filter(|replaced_node| !is_replacement_recorded(*replaced_node))
         {
             let suggested_action = format!(
-                "add node {} without replacing it, then run `meridian node drain {replaced_node}`",
+                "add node {} as an extra node, not as a replacement, then run `meridian node drain \
+                 {replaced_node}`",
                 request.node
             );
             self.reject_if_alive([replaced_node], &suggested_action, timeout / 3).await?;
@@ -188,8 +189,8 @@ impl Admin {
         self.change_catalog(catalog::Change::RemoveNode(node), PROPOSE_TIMEOUT).await?;
         if node == self.local_node().node {
             let message = format!(
-                "node {node} was removed and cannot report further progress; send the request to another \
-                 node of its region"
+                "node {node} has been removed, so it cannot report when its removal is complete; send \
+                 the request to another node in the same region"
             );
             return Err(ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(200)));
         }
@@ -274,8 +275,9 @@ impl Admin {
             format!("node {witness}")
         };
         let message = format!(
-            "node {node} is still running and {witness} can reach it, so its disk is not lost. Instead, \
-             {suggested_action}. To abandon node {node} permanently, stop it first"
+            "cannot treat node {node} as lost: it is still running and {witness} can reach it, so its \
+             disk is not lost. Instead, {suggested_action}. To abandon node {node} permanently, stop it \
+             first"
         );
         Err(ApiError::new(Reason::CatalogRefused, message).with("node", node))
     }

@@ -249,9 +249,11 @@ impl Admin {
                     continue;
                 };
                 if committed_at.is_some() {
-                    tracing::warn!(%lane, %first_offset, "a skipped transaction was committed: some readers may have missed its events");
+                    tracing::warn!(%lane, %first_offset, "a transaction that was skipped as stalled turned out to be committed: some readers \
+                     may have missed the transaction's events");
                 } else {
-                    tracing::warn!(%lane, %first_offset, "skipped a stalled transaction: readers get a gap for its events");
+                    tracing::warn!(%lane, %first_offset, "skipped a stalled transaction: readers receive a gap notice instead of the \
+                     transaction's events");
                 }
             }
         }

@@ -61,7 +61,8 @@ impl Admin {
     pub(crate) async fn enable_deletion_tracking(&self) {
         let result = match self.gateway().raise_feature_level(FeatureLevel::Retention).await {
             Err(error) if error.reason == Reason::CatalogRefused => {
-                tracing::info!(%error, "cannot remove the data of deleted streams yet");
+                tracing::info!(%error, "cannot free the disk space of deleted streams until every node runs a release that \
+                 supports this feature");
                 self.gateway().raise_feature_level(FeatureLevel::Deletions).await
             }
             result => result,

@@ -361,7 +361,7 @@ fn parse_cursor(row: &StreamRow, bytes: &[u8]) -> Result<Cursor, ApiError> {
         return Ok(cursor);
     }
     let message = format!(
-        "the cursor belongs to the stream with id {}, but stream {} has id {}",
+        "the cursor belongs to another stream: the cursor has stream id {}, but stream {} has id {}",
         cursor.stream, row.name, row.id
     );
     Err(ApiError::new(Reason::BadCursor, message))

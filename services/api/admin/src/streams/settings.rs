@@ -55,8 +55,7 @@ fn validate_settings(
     }
     if settings.min_regions as usize > regions.len() {
         let message = format!(
-            "min_regions {} exceeds the number of regions ({}), so no publish could reach that many \
-             regions; lower min_regions",
+            "min_regions {} exceeds the number of regions in the cluster ({}); lower min_regions",
             settings.min_regions,
             listed(regions)
         );

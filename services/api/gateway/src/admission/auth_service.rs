@@ -80,9 +80,9 @@ fn with_bootstrap_check(
         && is_split_brain(client_bootstrap_id.as_bytes(), bootstrap_id.as_bytes())
     {
         let message = format!(
-            "split brain: node {} belongs to cluster {bootstrap_id}, but this client previously connected to \
-             a separately bootstrapped cluster, {}. If the cluster was rebuilt on purpose, restart the \
-             client. Otherwise, stop the nodes of one of the two clusters",
+            "split brain: two clusters were bootstrapped separately. Node {} belongs to cluster \
+             {bootstrap_id}, but this client previously connected to cluster {}. If the cluster was \
+             rebuilt on purpose, restart the client. Otherwise, stop the nodes of one of the two clusters",
             gateway.local_node().node,
             String::from_utf8_lossy(client_bootstrap_id.as_bytes())
         );

@@ -59,8 +59,8 @@ impl Gateway {
             }
             None => Err(ApiError::new(
                 Reason::Unauthenticated,
-                "cannot authenticate the request: another node forwarded it without a principal; set \
-                 `auth.required` on all nodes of the cluster",
+                "cannot authenticate the request: another node forwarded it without the client's \
+                 identity; enable `auth.required` on all nodes of the cluster",
             )),
         }
     }
@@ -80,7 +80,7 @@ impl Gateway {
             // Deny methods that are missing from the permission table, although the service would reject them too.
             return Err(ApiError::new(
                 Reason::PermissionDenied,
-                format!("cannot call {path}: this method is not available to any principal"),
+                format!("cannot call {path}: this node does not allow any client to call this method"),
             ));
         };
         let caller = AuthenticatedCaller {

@@ -260,7 +260,7 @@ impl Gateway {
             return Err(no_pending_deletion(stream));
         }
         if row.name != name {
-            let message = format!("the deleted stream {stream} was named {}, not {name}", row.name);
+            let message = format!("the stream id and name do not match: the deleted stream with id {stream} was named {}, not {name}", row.name);
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         Ok(row)
@@ -276,8 +276,9 @@ impl Gateway {
 
 pub fn no_pending_deletion(stream: StreamId) -> ApiError {
     let message = format!(
-        "stream {stream} has no pending deletion. Either the stream was not deleted, or every node has \
-         already applied the deletion. To list deletions, run `meridian stream list --deleted`"
+        "the stream with id {stream} has no pending deletion: either the stream was not deleted, or \
+         every node has already applied the deletion. To list deletions, run `meridian stream list \
+         --deleted`"
     );
     ApiError::new(Reason::StreamNotFound, message)
 }
@@ -300,7 +301,8 @@ fn missing_stream_hint(tenant: &TenantName, name: &StreamName, regions: &[&str])
         if let Some(stream) = stream.filter(|stream| !stream.is_empty()) {
             return format!(
                 "{name} is a Kafka topic name, not a stream name; use the stream name {stream} instead. \
-                 The topic shows only the events that region {region} publishes to that stream"
+                 The Kafka topic is a view of that stream with only the events published in region \
+                 {region}"
             );
         }
     }
@@ -325,7 +327,7 @@ fn check_stream_id(row: &StreamRow, id: u64) -> Result<(), ApiError> {
         return Err(recreated_error(row, StreamId(id)));
     }
     let message =
-        format!("stream {} with id {id} does not exist; the current stream has id {}", row.name, row.id);
+        format!("stream {} does not have the requested id {id}; its id is {}", row.name, row.id);
     Err(ApiError::new(Reason::StreamNotFound, message))
 }
 

@@ -130,9 +130,9 @@ impl Gateway {
             Err(error) => error,
         };
         let message = format!(
-            "cannot apply the change: its audit record could not be stored in this region ({}) or in the \
-             catalog ({}). Check that a majority of the region's nodes, or of the catalog's nodes, is \
-             running with free disk space",
+            "the request was not carried out, because its audit record could not be stored in this \
+             region ({}) or in the catalog ({}). Check that a majority of this region's nodes, or a \
+             majority of the catalog's nodes, is running and has free disk space",
             lane_error.reason, catalog_error.reason
         );
         Err(ApiError::new(Reason::AuditUnavailable, message).retry_after(Duration::from_secs(1)))

@@ -40,8 +40,8 @@ pub(crate) fn queue_full_error() -> ApiError {
 pub(crate) fn deadline_exceeded() -> ApiError {
     ApiError::new(
         Reason::DeadlineExceeded,
-        "the batch was not durable within the deadline, but may still be stored. To avoid duplicates, \
-         retry only with the same producer id and sequence number",
+        "the publish timed out before the batch was confirmed as durable; the batch may still be stored. \
+         To avoid duplicates, retry only with the same producer id and sequence number",
     )
 }
 

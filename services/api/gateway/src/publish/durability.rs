@@ -123,7 +123,7 @@ impl Gateway {
             .ok_or_else(|| invalid("the position does not specify a lane".to_owned()))?;
         let (lane, offset) = (Lane::try_from(lane)?, Offset(position.offset));
         if lane.stream != row.id {
-            let message = format!("the position belongs to stream {}, not to stream {}", lane.stream, row.id);
+            let message = format!("the position belongs to the stream with id {}, but the request is for the stream with id {}", lane.stream, row.id);
             return Err(invalid(message));
         }
         if lane.origin.region != self.host().local_origin().region {

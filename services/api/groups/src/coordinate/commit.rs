@@ -75,8 +75,7 @@ impl GroupCall<'_> {
         let ticket = {
             let mut state = self.state()?;
             if state.queue_state.is_some() || self.active_elsewhere(&state).is_some() {
-                tracing::warn!(group = %self.id.name, "ignored an offset commit in a transaction, because the group is a work queue or is \
-                 active in another region");
+                tracing::warn!(group = %self.id.name, "ignored a transactional offset commit: the group is a work queue, or is active in another region");
                 return Ok(v1::CommitResponse::default());
             }
             let (group, existed) =
@@ -111,7 +110,8 @@ impl GroupCall<'_> {
         if origins.iter().all(is_known) {
             return Ok(());
         }
-        let message = "the cursor refers to a new or restored region that the group coordinator does not know yet; try again";
+        let message = "cannot commit the cursor yet: it refers to a region that was just added or restored, and the \
+         group coordinator has not learned of that region; try again";
         Err(ApiError::new(Reason::NotReady, message).retry_after(RETRY_AFTER))
     }
 }

@@ -108,8 +108,8 @@ impl GroupCall<'_> {
                 let mut state = self.state()?;
                 // The active region may have reported in the meantime.
                 if may_take_over(&state) {
-                    tracing::warn!(group = %self.id.name, from = %region, "failing over a global group to this region, because the group has no active members \
-                     in its previous region");
+                    tracing::warn!(group = %self.id.name, from = %region, "a global group is failing over to this region, because the group has no active \
+                     members in the region where it was running");
                     (state.group, state.active_region, state.regions_queried_at) =
                         (Some(group), ActiveRegion::Local, Instant::now());
                     state.queue_state = queue_state;

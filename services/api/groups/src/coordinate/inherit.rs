@@ -52,7 +52,8 @@ impl GroupCall<'_> {
         let queue = group.queue.clone().map(|settings| Queue::new(settings, group.term, group.start.clone()));
         state.queue_state = queue.map(QueueState::new);
         self.coordinator.persist_group(&self.id, &mut state, &self.cell);
-        tracing::info!(stream = %self.stream_name, group = %self.id.name, "the stream was recreated: the group keeps its settings");
+        tracing::info!(stream = %self.stream_name, group = %self.id.name, "a stream was deleted and created again; copied the group's settings from the deleted stream to \
+         the new stream");
         Ok(())
     }
 

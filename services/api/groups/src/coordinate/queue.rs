@@ -80,8 +80,9 @@ impl GroupCall<'_> {
         let tenant = row.and_then(|row| catalog.tenant(row.tenant)).map_or("?", |row| row.name.as_str());
         let message = format!(
             "cannot create queue {queue}: its dead-letter stream {dead_letters} would expose events to a \
-             principal that cannot read stream {stream}. Use another queue name, or run `meridian queue \
-             create {stream} {queue} --tenant {tenant} --dead-letters STREAM`"
+             principal that has a grant on a matching name prefix but may not read stream {stream}. Use \
+             another queue name, or choose another dead-letter stream with `meridian queue create \
+             {stream} {queue} --tenant {tenant} --dead-letters STREAM`"
         );
         Err(ApiError::new(Reason::PermissionDenied, message))
     }

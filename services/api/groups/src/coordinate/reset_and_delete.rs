@@ -34,8 +34,8 @@ impl GroupCall<'_> {
         let hosts: Vec<&str> = hosts.into_iter().filter(|host| !host.is_empty()).take(5).collect();
         let location = if hosts.is_empty() { String::new() } else { format!(" (on {})", hosts.join(", ")) };
         let message = format!(
-            "group {} has active members, {} in total{location}: stop them before you {action} the group. If a \
-             member has crashed, wait for its session timeout",
+            "cannot {action} group {}: it has active members, {} in total{location}. Stop the members \
+             first. If a member has crashed, wait for its session timeout",
             self.id.name,
             group.members.len()
         );
@@ -49,8 +49,8 @@ impl GroupCall<'_> {
                 workers.keys().map(|name| &**name).filter(|name| !name.is_empty()).take(5).collect();
             let location = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
             format!(
-                "queue {1} has workers with leased events, {0} in total{location}: stop them before you {action} \
-                 the queue. If a worker has crashed, wait for its leases to expire",
+                "cannot {action} queue {1}: it has workers with leased events, {0} in total{location}. \
+                 Stop the workers first. If a worker has crashed, wait for its leases to expire",
                 workers.len(),
                 self.id.name
             )

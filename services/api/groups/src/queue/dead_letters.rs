@@ -107,7 +107,8 @@ impl QueueHandle {
         if letters.is_empty() || retried_batch.is_some() && !unavailable_lanes.is_empty() {
             return Err(ApiError::new(
                 Reason::NotReady,
-                "cannot read the original events of the dead letters at the moment",
+                "cannot move failed events to the dead-letter stream yet: the events are temporarily \
+                 unreadable in the queue's stream",
             ));
         }
         let (producer, sequence) =
@@ -453,7 +454,7 @@ fn end_position(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiErr
         .as_ref()
         .and_then(|first_position| Some((first_position.lane.as_ref()?, first_position.offset)));
     let no_position =
-        || ApiError::new(Reason::Internal, "cannot determine the offsets of the published dead letters: the publish response has no position");
+        || ApiError::new(Reason::Internal, "internal error: dead letters were published, but the publish response does not contain their offsets");
     let (lane, offset) = first_position.ok_or_else(no_position)?;
     Ok((Lane::try_from(lane)?, Offset(offset).plus(published.events.into())))
 }

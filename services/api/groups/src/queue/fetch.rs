@@ -172,8 +172,8 @@ impl GroupManager {
                 }
             }
             if !events_by_offset.contains_key(&offset) && self.is_any_region_unreachable() {
-                let message = "cannot fetch the event: it is not in this region, and another region that may have it \
-                 is unreachable";
+                let message = "cannot fetch the event: this region does not have it, and the event may be in a region \
+                 that is unreachable";
                 return Err(ApiError::new(Reason::NotReady, message));
             }
         }

@@ -166,8 +166,8 @@ impl QueueHandle {
 }
 
 pub(crate) fn lease_lost() -> ApiError {
-    let message = "the lease expired, and the event has since been settled or leased to another worker. Next time, \
-     request a longer lease, or extend the lease before it expires";
+    let message = "the worker's lease on the event expired, and the event has since been completed, rejected or leased \
+     to another worker. Next time, request a longer lease, or extend the lease before it expires";
     ApiError::new(Reason::LeaseLost, message)
 }
 
@@ -213,7 +213,8 @@ fn parse_settlement(
     let outcome = match settlement.outcome.as_ref() {
         Some(WireOutcome::Done(true)) => Outcome::Done,
         None | Some(WireOutcome::Done(false)) => {
-            return Err(invalid("a settlement has no outcome: specify done, extend_ms, give_back or reject"));
+            return Err(invalid("the Settle request does not specify an outcome for an event: set done, extend_ms, give_back \
+             or reject"));
         }
         Some(WireOutcome::ExtendMs(time)) => {
             check_lease(*time, "extend_ms").map_err(invalid)?;

@@ -228,7 +228,7 @@ fn decode_messages(mut framed: Bytes) -> Result<Vec<v1::SubscribeResponse>, ApiE
         framed.advance(1);
         let len = framed.get_u32() as usize;
         if len > framed.len() {
-            return Err(ApiError::new(Reason::Internal, "the subscription returned a truncated message"));
+            return Err(ApiError::new(Reason::Internal, "internal error: a queue received a truncated response while reading its stream"));
         }
         messages.push(decode(framed.split_to(len))?);
     }

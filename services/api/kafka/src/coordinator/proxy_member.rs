@@ -124,7 +124,8 @@ impl ProxyMember {
         if !session.has_native_members && assigned.iter().any(|assigned| assigned.give_up) {
             session.has_native_members = true;
             let (group, stream) = (&self.group, &self.stream_name);
-            tracing::warn!(%group, %stream, "a group has both Kafka and native members: the native members wait until the Kafka members have left");
+            tracing::warn!(%group, %stream, "a consumer group has both Kafka clients and Meridian clients: the Meridian clients get no \
+             partitions until all Kafka clients have left the group");
         }
         // Keep even the partitions that native members want, because the Kafka members read all partitions.
         let epochs: BTreeMap<u32, u64> =

@@ -351,7 +351,7 @@ impl Subscription {
             }
             (Err(PeerError::Rejected(error)), _) => Err(error.into()),
             (Err(PeerError::Unreachable(reason)), source) => {
-                tracing::debug!(%shard, reason, "the node is unreachable; reading the lane from another node");
+                tracing::debug!(%shard, reason, "cannot read from a node because it is unreachable; trying another node");
                 if let ReadSource::Peer(node) = source {
                     if let Some(watch) = self.peer_watches.get(&node) {
                         watch.remove_shard(shard);

@@ -167,9 +167,9 @@ impl KeyScanner {
             let Some((lane, next)) = missing_position else { return Ok(extents) };
             if wait_started_at.elapsed() >= CATCH_UP_TIMEOUT {
                 let message = format!(
-                    "cannot determine the latest event of each key: your cursor is at offset {next} of \
-                     lane {lane}, but this region is missing some earlier events. Resume in the region \
-                     where you got the cursor, or read from the start"
+                    "cannot resume reading with latest_by_key: your cursor is at offset {next} of lane \
+                     {lane}, and this region does not have all events up to that offset. Resume in the \
+                     region where you got the cursor, or read from the start"
                 );
                 return Err(ApiError::new(Reason::BadCursor, message));
             }

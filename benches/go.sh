@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../services/sdk/go"
 : "${MERIDIAN_BIN:?a release build of meridian}"
 folder=$(mktemp -d)
-"$MERIDIAN_BIN" dev --regions us --data "$folder/world" >"$folder/log" 2>&1 &
+"$MERIDIAN_BIN" dev --regions us --data "$folder/cluster" >"$folder/log" 2>&1 &
 node=$!
 trap 'kill $node; wait $node || true; rm -rf "$folder"' EXIT
 go build -o "$folder/bench" ./internal/bench
@@ -14,7 +14,7 @@ until grep -q '^cluster: ' "$folder/log"; do
     kill -0 $node
     sleep 0.1
 done
-export MERIDIAN_CLUSTER=$folder/world/cluster.json
+export MERIDIAN_CLUSTER=$folder/cluster/cluster.json
 "$MERIDIAN_BIN" stream create bench --partitions 4 >/dev/null
 for ((turn = 0; turn < ${TURNS:-5}; turn++)); do
     go=$("$folder/bench" bench "$folder/events")

@@ -71,10 +71,10 @@ done
 ((${#available[@]} > 0)) || exit 0
 
 folder=$(mktemp -d)
-world=''
+cluster_pid=''
 end() {
-    [[ -z "$world" ]] || { kill "$world" 2>/dev/null || true; wait "$world" || true; }
-    world=''
+    [[ -z "$cluster_pid" ]] || { kill "$cluster_pid" 2>/dev/null || true; wait "$cluster_pid" || true; }
+    cluster_pid=''
 }
 leave() {
     local status=$?
@@ -82,7 +82,7 @@ leave() {
     if ((status == 0)); then
         rm -rf "$folder"
     else
-        echo "Kafka clients: what the nodes said is in $folder" >&2
+        echo "Kafka clients: the node logs are in $folder" >&2
     fi
 }
 trap leave EXIT
@@ -90,9 +90,9 @@ trap leave EXIT
 # Starts a cluster in its own directory, and looks up the addresses of its Kafka listeners.
 start() {
     "$MERIDIAN_BIN" dev --kafka --data "$folder/$1" ${MERIDIAN_PORTS:+--base-port "$MERIDIAN_PORTS"} "${@:2}" >"$folder/$1.log" 2>&1 &
-    world=$!
+    cluster_pid=$!
     until grep -qs '^cluster: ' "$folder/$1.log"; do
-        kill -0 $world 2>/dev/null || { cat "$folder/$1.log" >&2; exit 1; }
+        kill -0 $cluster_pid 2>/dev/null || { cat "$folder/$1.log" >&2; exit 1; }
         sleep 0.1
     done
     KAFKA_US=$(sed -n 's/^Kafka in us: //p' "$folder/$1.log")
@@ -103,7 +103,7 @@ start() {
 # Runs each available client's tests for this kind of cluster.
 all() {
     for client in "${available[@]}"; do
-        printf 'Kafka clients: %s, in a %s world\n' "$client" "$1"
+        printf 'Kafka clients: %s, on a %s cluster\n' "$client" "$1"
         "test_$client" "$1"
     done
 }

@@ -39,12 +39,12 @@ export function BudgetsPage() {
         )
       }
     >
-      <RequireMetering>{() => <Budgets isThereOne={hasOrganisations} />}</RequireMetering>
+      <RequireMetering>{() => <Budgets hasOrganisations={hasOrganisations} />}</RequireMetering>
     </BillingFrame>
   );
 }
 
-function Budgets({ isThereOne: hasOrganisations }: { isThereOne: boolean }) {
+function Budgets({ hasOrganisations }: { hasOrganisations: boolean }) {
   const {
     search: { q, sort, do: dialog, row },
     replaceSearch,

@@ -112,6 +112,6 @@ async fn rejects_locked_mismatched_or_corrupt_state_file() {
     fixture.write_file("sinks.state", "{\"version\": 2, \"sinks\": {}}");
     assert_rejected(&stream, "a newer release").await;
     fixture.write_file("sinks.state", "{\"vers");
-    assert_rejected(&stream, "invalid state file").await;
+    assert_rejected(&stream, "the state file is corrupt or incompatible").await;
     assert_eq!(webhook.state().request_count, 7);
 }

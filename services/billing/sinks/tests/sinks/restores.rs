@@ -82,6 +82,6 @@ async fn frames_that_vanish_and_return_are_not_resent() {
         wait_until("delivery continues", || webhook.accepted_count() == 4).await;
     };
     fixture.run_during(&stream, scenario).await;
-    assert_eq!(fixture.event_log().matches("a restore lost the missing frames").count(), 1);
+    assert_eq!(fixture.event_log().matches("A restore may have lost frames").count(), 1);
     assert_eq!((webhook.sum_field(QUANTITY_POINTER), 0), (4321, webhook.state().duplicate_count));
 }

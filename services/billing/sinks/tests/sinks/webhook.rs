@@ -113,7 +113,7 @@ async fn sink_survives_cluster_outage_and_waits_for_tenant_name() {
         stream.is_unreachable.set(false);
         stream.add_window(US, 0, &[(14, 5)]);
         wait_until("the missing name is logged", || {
-            fixture.event_log().contains("has not received the name")
+            fixture.event_log().contains("whose name has not been mirrored")
         })
         .await;
         stream.add_tenant(14, "new");

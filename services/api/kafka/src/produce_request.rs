@@ -81,7 +81,7 @@ impl FieldReader {
     fn read_bytes(&mut self, length: usize) -> Result<Bytes, CodecError> {
         if length > self.bytes.len() {
             return Err(codec_error(format!(
-                "a field declares {length} bytes, but only {} remain",
+                "the Produce request is truncated: a field declares {length} bytes, but only {} remain",
                 self.bytes.len()
             )));
         }

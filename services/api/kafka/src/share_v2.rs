@@ -81,7 +81,7 @@ fn skip_string(mut bytes: &[u8]) -> Result<&[u8], CodecError> {
             return skip_bytes(bytes, length.saturating_sub(1));
         }
     }
-    Err(codec_error("a string length exceeds the maximum request size"))
+    Err(codec_error("a string in the request declares a length that exceeds the maximum request size"))
 }
 
 #[cfg(test)]

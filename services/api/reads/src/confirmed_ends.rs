@@ -58,7 +58,8 @@ impl Reads {
                         }
                         Err(PeerError::Rejected(error)) => Err(error),
                         Err(PeerError::Unreachable(reason)) => {
-                            tracing::debug!(%node, reason, "cannot get a shard's end offsets: its leader is unreachable");
+                            tracing::debug!(%node, reason, "cannot get the end offsets of a shard (a set of partitions): the shard's \
+                             leader is unreachable");
                             Ok((Vec::new(), shards.iter().copied().collect()))
                         }
                     },

@@ -119,10 +119,10 @@ impl NodeContext {
         let message = if self.is_draining() {
             "this node is stopping; try again, or use another node"
         } else if self.is_read_only() {
-            "this node cannot find its shard leaders, or is still catching up. Try again, or use another \
-             node. Until it recovers, the node rejects writes and serves only reads that start at the \
-             earliest event or at a cursor. For the node to recover, a majority of the region's nodes \
-             must be running and connected"
+            "this node is not ready: it cannot find its shard leaders, or is still catching up. Try \
+             again, or use another node. Until it recovers, the node rejects writes and serves only \
+             reads that start at the earliest event or at a cursor. It can recover only while a majority \
+             of the region's nodes are running and connected"
         } else {
             "this node is starting; try again, or use another node"
         };

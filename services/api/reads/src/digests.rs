@@ -106,7 +106,7 @@ impl Reads {
         let local_ranges = local.iter().map(|&index| ranges[index]).collect();
         let outcomes = local.into_iter().zip(self.local_digests(local_ranges, progress).await?);
         let not_served =
-            |index| (index, Outcome::Unreachable("this node does not serve the lane".to_owned()));
+            |index| (index, Outcome::Unreachable("this node has no readable replica of the partition".to_owned()));
         Ok(to_range_digests(outcomes.chain(unserved_indexes.into_iter().map(not_served))))
     }
 

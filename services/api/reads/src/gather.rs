@@ -30,7 +30,7 @@ impl Reads {
         let (name, holders) =
             (self.catalog().state().shard_name(shard), self.region().readable_replicas(shard));
         let message = if holders.members.is_empty() {
-            format!("this node does not know the placement of shard {name} yet; try again")
+            format!("this node does not know yet which nodes store shard {name}; try again")
         } else {
             let nodes: Vec<String> = holders.members.iter().map(NodeId::to_string).collect();
             format!(

@@ -121,8 +121,9 @@ impl Reads {
             tracing::warn!(
                 %stream,
                 origin = %region.name,
-                "a region is unreachable, so readers have stopped waiting for its remaining events. \
-                 Events may be delivered out of order for keys that moved to a new partition"
+                "a region is unreachable, so consumers no longer wait for that region's remaining \
+                 events. If adding partitions moved a key to a new partition, that key's events may be \
+                 delivered out of order"
             );
         }
         OriginEnds::unknown(stream, covered_hlc)

@@ -105,10 +105,10 @@ impl CallKind {
         if bytes > limit as u64 {
             let (reason, advice) = match self {
                 Self::Publish | Self::PublishBatches => (Reason::BatchTooLarge, "send smaller batches"),
-                _ => (Reason::InvalidArgument, "no valid request for this call is that large"),
+                _ => (Reason::InvalidArgument, "valid requests for this gRPC method are always smaller"),
             };
             let message =
-                format!("the message is too large: {bytes} bytes, and the limit is {limit}; {advice}");
+                format!("the request message is too large: {bytes} bytes, and the limit is {limit}; {advice}");
             return Err(ApiError::new(reason, message).with("limit", limit));
         }
         Ok(match self {

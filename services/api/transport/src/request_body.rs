@@ -154,7 +154,7 @@ impl RequestBody {
         if self.call_kind.has_one_message() && self.message_count > 0 {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
-                "this call accepts one message, but a second was sent",
+                "this gRPC method accepts one message per call, but the client sent a second message",
             ));
         }
         let permit_bytes = self.call_kind.permit_bytes(len as u64)?;

@@ -101,8 +101,8 @@ impl<T: Send + 'static> ResponseStream<T> {
         let error = ApiError::new(
             Reason::SlowReader,
             format!(
-                "the client did not read anything for {timeout:?}; resume from your cursor, or resend \
-                 the unacknowledged requests"
+                "the node closed this call because the client did not read anything for {timeout:?}. To \
+                 continue reading, resume from your cursor; otherwise, resend the unacknowledged requests"
             ),
         );
         metrics.count_rejection(&error);

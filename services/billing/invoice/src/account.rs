@@ -346,7 +346,7 @@ fn created_at(history: &OrganisationHistory) -> Timestamp {
 
 fn load_prices<'a>(name: &str, version: Option<&'a CardVersion>) -> Result<RateCardPrices<'a>, ApiError> {
     let version =
-        version.ok_or_else(|| not_found(format!("rate card {name:?} was not found in system/usage")))?;
+        version.ok_or_else(|| not_found(format!("rate card {name:?} was not found in stream system/usage, which stores the billing history")))?;
     match &version.card {
         Ok(card) => {
             Ok(RateCardPrices { name: &version.catalog_row.name, version: version.catalog_row.version, card })

@@ -80,8 +80,9 @@ fn check_month_open(account: &Account, month: Month) -> Result<(), ApiError> {
         }
         (None, Some(last_billed)) if month < last_billed => {
             format!(
-                "cannot seal {month} for organisation {name}: it is already billed through \
-                 {last_billed}, and had nothing to bill in {month}. Late usage is billed as an adjustment"
+                "cannot seal {month} for organisation {name}: the organisation had nothing to bill in \
+                 {month}, and is already billed through {last_billed}. Usage that arrives late is billed \
+                 as an adjustment"
             )
         }
         _ => return Ok(()),
@@ -218,7 +219,7 @@ pub fn check_fully_billed(
     if let Some(commitment) = describe_unbilled_commitment(&account, current_month) {
         let (last_month, timing) = match account.invoice(current_month) {
             Some(_) => (current_month.next(), "once that month has started"),
-            None => (current_month, "after their last day in the organisation has ended (UTC)"),
+            None => (current_month, "after the end of the last day (UTC) on which the organisation had tenants"),
         };
         let message = format!(
             "organisation {name} still owes {commitment}. Before you delete the organisation, remove its \
@@ -231,13 +232,13 @@ pub fn check_fully_billed(
     let Some(last_month) = months.last() else { return Ok(()) };
     let steps = if *last_month > current_month {
         format!(
-            "It was recorded after {current_month} was sealed. Before you delete the organisation, \
+            "The cost was recorded after {current_month} was sealed. Before you delete the organisation, \
              remove its tenants now, and seal {last_month} with --early once that month has started"
         )
     } else {
         format!(
-            "Remove its tenants and wait until the end of their last day (UTC). Then seal {} (the \
-             current month needs --early) and delete the organisation",
+            "Remove the organisation's tenants and wait until the end of the day of their removal (UTC). \
+             Then seal {} (the current month needs --early) and delete the organisation",
             listed(&months)
         )
     };

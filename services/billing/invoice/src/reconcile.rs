@@ -108,7 +108,7 @@ fn compare_with_invoices(
     let (alarm, consequence) = match last_billed {
         None => (true, "the draft invoice is wrong: do not seal it, and report this as a bug".to_owned()),
         Some(_) if account.is_deleted() => {
-            (false, "the organisation was deleted, so the difference will not be adjusted".to_owned())
+            (false, "the organisation was deleted, so no later invoice will correct the billed quantity".to_owned())
         }
         Some(last_month) => {
             let next_currency = account.prices(last_month.next()).ok().map(|prices| prices.card.currency());
@@ -120,10 +120,11 @@ fn compare_with_invoices(
                 Some((currency, _)) => (
                     true,
                     format!(
-                        "the difference will be adjusted once the organisation has a rate card in {currency} again"
+                        "an adjustment will correct the billed quantity once the organisation has a rate \
+                         card in {currency} again"
                     ),
                 ),
-                None => (false, "the difference will be an adjustment on the next invoice".to_owned()),
+                None => (false, "an adjustment on the next invoice will correct the billed quantity".to_owned()),
             }
         }
     };

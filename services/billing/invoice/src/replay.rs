@@ -27,7 +27,8 @@ pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoice
             if response.differences.is_empty() && recomputed_invoice.digest != sealed_invoice.digest {
                 response
                     .differences
-                    .push("cannot verify the whole invoice: it has a field that this release does not compute".to_owned());
+                    .push("cannot verify the whole invoice: the sealed invoice has a field that this release \
+                     of Meridian does not compute".to_owned());
             }
             response.replayed_digest = recomputed_invoice.digest;
         }

@@ -169,8 +169,8 @@ impl BootTracker {
                 let problem =
                     if is_superseded { "stopped without a final usage report" } else { "has stopped reporting usage" };
                 let message = format!(
-                    "node {node} (boot {boot}) {problem}, so that boot's egress and requests after {} \
-                     are not billed",
+                    "node {node} (boot {boot}) {problem}, so the egress and requests that it served \
+                     after {} in that run are not billed",
                     format_utc(reports.reported_through)
                 );
                 emit(Difference {

@@ -177,13 +177,13 @@ impl ComparisonRound {
         let [excess, deficit] = unexplained_bytes;
         if excess > 0 {
             raise_alarm(format!(
-                "the stream contains {excess} bytes that no gateway counted as published; those bytes \
-                 are billed without a principal"
+                "the stream contains {excess} bytes that no node counted as published; those bytes are \
+                 billed, but are not attributed to a principal"
             ));
         }
         if deficit > 0 {
             raise_alarm(format!(
-                "gateways acknowledged {deficit} published bytes that are not in the stream; those bytes \
+                "nodes acknowledged {deficit} published bytes that are not in the stream; those bytes \
                  are not billed"
             ));
         }
@@ -198,9 +198,9 @@ impl ComparisonRound {
             let [excess, deficit] = self.explained_bytes[exemption as usize];
             if excess > 0 || deficit > 0 {
                 let message = format!(
-                    "byte counts differ because {cause}: {excess} bytes were stored but not counted by a \
-                     gateway, and {deficit} bytes were counted but not stored. The stored bytes are \
-                     billed"
+                    "the stored and published byte counts differ because {cause}: {excess} bytes were \
+                     stored but not counted as published, and {deficit} bytes were counted as published \
+                     but not stored. The stored bytes are billed"
                 );
                 differences.push(Difference::explained(
                     ReconciliationCheck::Gateways,

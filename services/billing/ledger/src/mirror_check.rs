@@ -54,16 +54,18 @@ pub(crate) fn compare_mirrors(
                 }
                 Some((_, at)) if origin.is_past(source_region.last_frame.origin) => (
                     at,
-                    "the extra bytes were lost when that region was restored, and are not billed as ingress",
+                    "the mirror's extra bytes were lost in the origin region when it was restored, and \
+                     are not billed as ingress",
                     false,
                 ),
-                Some((_, at)) => (at, "the extra bytes are billed as transfer, but not as ingress", true),
+                Some((_, at)) => (at, "the mirror's extra bytes are billed as transfer, but not as ingress", true),
                 None => continue,
             };
             let origin_name = facts.region_label(origin.region);
             let message = format!(
-                "the mirror of partition {partition} differs from its origin: it has {} bytes up to \
-                 offset {}, but region {origin_name} has {} bytes up to offset {}; {consequence}",
+                "the mirror of partition {partition} differs from its origin: the mirror has {} bytes up \
+                 to offset {}, but origin region {origin_name} has {} bytes up to offset {}; \
+                 {consequence}",
                 mirror.appended_bytes, mirror.end_offset, source.appended_bytes, source.end_offset
             );
             emit(Difference {

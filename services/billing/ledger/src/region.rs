@@ -326,8 +326,8 @@ impl RegionLedger {
         let verdict = self.clock.observe_seal(present);
         let problem = if verdict == ClockVerdict::Jumped {
             Some(
-                "Sealing of usage windows is paused until the clocks are corrected, or until they have \
-                 kept the new time for a week",
+                "Usage is not finalised (sealed) until the clocks are corrected, or until they have run \
+                 on the new time for a week",
             )
         } else if self.is_sealed_ahead() && !was_ahead {
             Some("As a result, usage windows were sealed too early, and their usage is recorded as adjustments")

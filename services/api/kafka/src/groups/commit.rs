@@ -229,7 +229,8 @@ pub(super) async fn commit_stream<C: Caller>(
             _ => {
                 return Err(ApiError::new(
                     Reason::NotReady,
-                    "the group is not active on this node at the moment",
+                    "cannot commit offsets: the consumer group is not active on this node at the moment; \
+                     try again",
                 ));
             }
         };
@@ -241,7 +242,7 @@ pub(super) async fn commit_stream<C: Caller>(
         }
         if group.is_some_and(Group::is_unloaded) || name.has_moved(caller) {
             // Return a retriable error, because the member keeps its partitions at the new coordinator.
-            return Err(ApiError::new(Reason::NotLeader, "another node now coordinates the group"));
+            return Err(ApiError::new(Reason::NotLeader, "cannot commit offsets: another node now coordinates the consumer group; try again"));
         }
         lost_partitions = response.lost.into_iter().collect();
         if has_no_member {

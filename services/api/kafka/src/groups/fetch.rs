@@ -253,8 +253,8 @@ async fn resume_offsets<C: Caller>(
     };
     if global_group.cursor.is_empty() {
         let message =
-            "cannot fetch the group's offsets: its active region is unreachable, and the group has not \
-             failed over to this region yet";
+            "cannot fetch the group's offsets: the region where the group is active is unreachable, and \
+             the group has not failed over to this region yet";
         return Err(ApiError::new(Reason::NotReady, message));
     }
     let mut lanes = resume_positions(group);

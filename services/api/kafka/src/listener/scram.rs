@@ -82,7 +82,7 @@ impl Challenge {
             .iter()
             .any(|candidate| BASE64.encode(candidate) == header);
         if !header_matches || !nonce.ends_with(&self.nonce) {
-            return Err("the final SCRAM message does not match the header and nonce of this connection");
+            return Err("invalid final SCRAM message: its header or nonce differs from the one used earlier in this login");
         }
         let client_proof = BASE64.decode(proof).map_err(|_| MALFORMED_MESSAGE)?;
         let auth_message = format!("{},{},{without_proof}", self.client_first, self.server_first);
@@ -99,8 +99,8 @@ pub(super) fn server_final(signature: &Signature) -> String {
 fn parse_principal(user: &str) -> Result<PrincipalName, &'static str> {
     let parsed = PrincipalName::new(user).or_else(|_| PrincipalName::new(format!("service:{user}")));
     parsed.map_err(|_| {
-        "the SCRAM username must be the API key's principal: billing or service:billing for a service \
-         account, user:ada@example.com for a user"
+        "invalid SCRAM username: use the name of the API key's owner, such as service:billing (or just \
+         billing) for a service account, or user:ada@example.com for a user"
     })
 }
 

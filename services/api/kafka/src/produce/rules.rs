@@ -48,9 +48,9 @@ pub(super) fn apply(
         reject_matching(&records, |event| !(earliest_ms..=latest_ms).contains(&event.timestamp.0)).map_err(
             |invalid_event_indexes| {
                 let message = format!(
-                    "topic {topic} currently accepts timestamps from {earliest_ms} to {latest_ms}: check the \
-                 producer's clock, or raise message.timestamp.before.max.ms or \
-                 message.timestamp.after.max.ms"
+                    "an event's timestamp is out of range: topic {topic} currently accepts timestamps \
+                     from {earliest_ms} to {latest_ms}; check the producer's clock, or raise \
+                     message.timestamp.before.max.ms or message.timestamp.after.max.ms"
                 );
                 ProduceError {
                     invalid_event_indexes,

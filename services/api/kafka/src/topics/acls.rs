@@ -143,7 +143,8 @@ async fn create_acl<C: Caller>(
     if let Some(topic) = topic.filter(|topic| acl.resource_type == RESOURCE_TOPIC && !topic.is_local()) {
         return Err(TopicError::read_only(
             &topic,
-            "create the ACL on the stream's main topic, whose ACLs also apply to this topic",
+            "create the ACL on the topic that has the same name as the stream; that topic's ACLs also \
+             apply to the view",
         ));
     }
     for grant in grants_for(acl, creations, tenant)? {

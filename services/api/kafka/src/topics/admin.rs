@@ -237,7 +237,8 @@ async fn add_partitions<C: Caller>(
     if !topic.is_local() {
         return Err(TopicError::read_only(
             &topic,
-            "add partitions to the stream's main topic instead; the change applies to all regions",
+            "add partitions to the topic that has the same name as the stream; the partitions are added \
+             in all regions",
         ));
     }
     let (stream, mut settings) = stream_catalog::get_stream(caller, &topic).await?;
@@ -314,7 +315,8 @@ async fn delete_topic<C: Caller>(
     if !topic.is_local() {
         return Err(TopicError::read_only(
             &topic,
-            "to delete this topic, delete the stream's main topic, which deletes the stream in all regions",
+            "a view cannot be deleted on its own. To delete the whole stream in all regions, delete the \
+             topic that has the same name as the stream",
         ));
     }
     let stream = topic.stream();
@@ -361,7 +363,7 @@ async fn trim_topic<C: Caller>(
 ) -> Result<Vec<Result<Offset, ResponseError>>, TopicError> {
     let topic = find::by_name(caller, &requested.name).await?;
     if !topic.is_local() {
-        return Err(TopicError::read_only(&topic, "delete the records in that region"));
+        return Err(TopicError::read_only(&topic, "to delete records, connect to the region that published them"));
     }
     if topic.stream().rules.is_compacted
         && !settings::cleanup_policy(&stream_catalog::get_stream(caller, &topic).await?.1).delete

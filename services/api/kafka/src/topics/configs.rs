@@ -230,7 +230,7 @@ async fn alter_resource<C: Caller>(
     if !topic.is_local() {
         return Err(TopicError::read_only(
             &topic,
-            "configure the stream's main topic instead; its settings apply to all regions",
+            "configure the topic that has the same name as the stream; that topic's settings apply to all regions",
         ));
     }
     let (stream, mut settings) = stream_catalog::get_stream(caller, &topic).await?;

@@ -204,8 +204,8 @@ pub(super) fn grants_for(
         (RESOURCE_GROUP, READ | DESCRIBE) if !topics.is_empty() || is_wildcard(acl) => return Ok(Vec::new()),
         (RESOURCE_GROUP, _) => {
             return invalid_request(
-                "an ACL for a specific group must be in the same request as the topic's ACL, but \
-                 `kafka-acls` sends them separately. Use `meridian grant create PRINCIPAL consumer \
+                "cannot create an ACL for a specific group without a topic ACL in the same request \
+                 (`kafka-acls` sends them separately). Use `meridian grant create PRINCIPAL consumer \
                  TOPIC@GROUP` instead. To allow every group, use group `*`, or create only the topic's \
                  READ ACL",
             );

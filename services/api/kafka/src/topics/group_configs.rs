@@ -175,9 +175,10 @@ impl QueueChanges {
             OFFSET_RESET_CONFIG => {
                 let advice = "kafka-share-groups --reset-offsets, or `meridian queue create --from`";
                 return Err(format!(
-                    "a new share group starts at the {EARLIEST} event. To start elsewhere, use {advice}. \
-                     `meridian queue create` ignores the group's settings, so also pass --max-tries for \
-                     {DELIVERY_LIMIT} and --lease for {LOCK_DURATION}"
+                    "a new share group always starts at the {EARLIEST} event. To start elsewhere, use \
+                     {advice}. A queue created with `meridian queue create` ignores the share group's \
+                     settings, so also pass --max-tries (instead of {DELIVERY_LIMIT}) and --lease \
+                     (instead of {LOCK_DURATION})"
                 ));
             }
             ISOLATION_LEVEL if value.is_none_or(|value| value.eq_ignore_ascii_case(READ_COMMITTED)) => {}

@@ -101,7 +101,8 @@ pub(super) async fn acknowledge<C: Caller>(
 ) -> AckResults {
     let lease_lost_error = |partition: TopicPartition| -> Result<(), ShareError> {
         find::by_id(caller, partition.topic).ok_or(ResponseError::UnknownTopicId)?;
-        let message = "this member's lease on an event has expired; consider a longer lease for the queue";
+        let message = "cannot acknowledge an event: this member's lease (acquisition lock) on the event has expired; \
+         consider raising share.record.lock.duration.ms for the share group";
         Err(ShareError::new(ResponseError::InvalidRecordState, message))
     };
     let (mut results, mut positions, mut outcomes) = (BTreeMap::new(), Vec::new(), Vec::new());

@@ -142,7 +142,7 @@ async fn prepare_queue<C: Caller>(
         return Ok(());
     }
     let message =
-        format!("{} is a consumer group on stream {stream}: give the share group another name", name.name);
+        format!("the name {} is already used by a consumer group on stream {stream}: give the share group another name", name.name);
     // Kafka returns GROUP_ID_NOT_FOUND here, but that makes franz-go rejoin in an endless loop.
     Err(ShareError::new(ResponseError::InconsistentGroupProtocol, message))
 }

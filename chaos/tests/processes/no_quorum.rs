@@ -76,7 +76,7 @@ fn next_response(
 fn assert_not_ready(status: Status) {
     let error = ApiError::from_status(&status).expect("a Meridian API error");
     assert_eq!(error.reason, Reason::NotReady, "{error}");
-    assert!(error.message.contains("a majority of the region's nodes must be running"), "{error}");
+    assert!(error.message.contains("a majority of the region's nodes are running"), "{error}");
 }
 
 #[test]

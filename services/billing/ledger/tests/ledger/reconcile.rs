@@ -178,7 +178,7 @@ fn mirror_byte_mismatch_raises_alarm() {
         let difference = single_difference(
             &ledger,
             "regions",
-            &format!("it has {bytes} bytes up to offset {end}, but region us has 500"),
+            &format!("the mirror has {bytes} bytes up to offset {end}, but origin region us has 500"),
         );
         assert!(difference.alarm && difference.region == "eu" && difference.stream == "orders");
     }
@@ -198,7 +198,7 @@ fn mirror_may_lead_only_until_origin_is_scanned() {
 
     let mut restored_ledger = ledger.clone();
     restored_ledger.seal_and_write(meridian_types::Origin { incarnation: 2.into(), ..US }, now, []);
-    assert!(!single_difference(&restored_ledger, "regions", "lost when that region was restored").alarm);
+    assert!(!single_difference(&restored_ledger, "regions", "origin region when it was restored").alarm);
     ledger.write(US, [readings(US, now, &[lane(1, 20, 20, 0)])]);
     assert_eq!(ledger.differences(), []);
 }

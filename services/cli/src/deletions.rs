@@ -109,7 +109,8 @@ async fn find_deletion(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
     let deletions = admin.list_deletions().await?;
     deletions.into_iter().find(|deletion| deleted_stream_id(deletion).0 == id).ok_or_else(|| {
         Failure::input(format!(
-            "no deleted stream with id {id} has leftover events; see `meridian stream list --deleted`"
+            "nothing to recover or forget: no deleted stream with id {id} has \
+             leftover events; see `meridian stream list --deleted`"
         ))
     })
 }

@@ -89,7 +89,7 @@ impl GapRow {
         if !self.held_by.is_empty() {
             reason += &format!("; readers fetch them from {}", self.held_by.join(" or "));
         } else if self.expired {
-            reason += "; would have expired here by now";
+            reason += "; this region's retention would have deleted them by now anyway";
         }
         reason
     }
@@ -177,7 +177,7 @@ mod tests {
         let line = |index: usize| lines[index].join(" ");
         assert_eq!(
             line(1),
-            "eu orders 0 us 1,000 to 23,291 2025-12-24T03:31:42Z deleted before eu had mirrored them; would have expired here by now"
+            "eu orders 0 us 1,000 to 23,291 2025-12-24T03:31:42Z deleted before eu had mirrored them; this region's retention would have deleted them by now anyway"
         );
         assert_eq!(
             line(2),

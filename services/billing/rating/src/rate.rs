@@ -125,7 +125,8 @@ pub enum RateError {
         day: Day,
     },
     /// An amount is too large to represent.
-    #[error("an amount for {0} has more than 18 digits; check the prices and units")]
+    #[error("cannot compute the charges for month {0}: an amount has more than 18 digits; check the rate card's \
+     prices and units")]
     TooLarge(Month),
 }
 

@@ -294,7 +294,8 @@ impl TableReader<'_> {
             })?;
         if sslmode == Some(SslMode::VerifyCa) && !self.table.contains_key("tls_ca") {
             return Err(
-                "sslmode verify-ca requires tls_ca, because anyone can get a certificate from a public CA"
+                "sslmode verify-ca requires tls_ca: this mode does not check the hostname, so it would \
+                 accept any certificate from a public CA"
                     .to_owned(),
             );
         }

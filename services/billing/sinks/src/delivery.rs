@@ -74,7 +74,7 @@ impl Deliverer<'_> {
                 Eligibility::Eligible => eligible_records.push(record),
                 Eligibility::Skip => skipped_count += 1,
                 Eligibility::Unassigned => {
-                    unassigned_records.push(to_deferred(&record, "the record's tenant belongs to no organisation".to_owned()))
+                    unassigned_records.push(to_deferred(&record, "cannot export the usage record: its tenant belongs to no organisation".to_owned()))
                 }
                 Eligibility::Ineligible(reason) => ineligible_records.push(to_deferred(&record, reason)),
             }

@@ -286,8 +286,8 @@ impl<'a, S: UsageSource> Follower<'a, S> {
             }
             error = Some(match self.refresh_extent().await {
                 Ok(_) => SinkError::MissingFrames(
-                    "cannot export usage: this region has not received the name of a tenant or region \
-                     that appears in the usage; check `meridian lag`"
+                    "cannot export usage: a usage record refers to a tenant or region whose name has not \
+                     been mirrored to this region yet; check `meridian lag`"
                         .to_owned(),
                 ),
                 Err(ExportPassError::Source(error)) => error,
@@ -301,9 +301,9 @@ impl<'a, S: UsageSource> Follower<'a, S> {
             let (origin, end) = (lane.origin, extent.lane_end(lane.origin));
             if end < lane.next && self.warned_short_lanes.insert(origin) {
                 self.deliverer.retry.notify(SinkEvent::Note(format!(
-                    "this region stores only {end} usage frames from origin {origin}, but the sink has \
-                     already processed {}. If a restore lost the missing frames, compare the receiver's \
-                     totals for that period with `meridian usage`",
+                    "the sink has processed more usage frames than this region stores (origin {origin}: \
+                     {end} stored, {} processed). A restore may have lost frames; if so, compare the \
+                     totals in the sink's destination with `meridian usage`",
                     lane.next
                 )));
             }

@@ -52,8 +52,8 @@ impl State {
         let mut state = match std::fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
                 invalid_file_error(format!(
-                    "invalid state file for this release ({error}); restore the file from a backup. \
-                     Without a state file, all records are sent again"
+                    "the state file is corrupt or incompatible with this release ({error}); restore the \
+                     file from a backup. If you delete the file instead, all usage records are sent again"
                 ))
             })?,
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -71,8 +71,7 @@ impl State {
             let kind = &state.sinks.entry(sink.name.clone()).or_insert(initial_state).kind;
             if *kind != sink.kind {
                 return Err(invalid_file_error(format!(
-                    "the name of sink {} was previously used for a sink of kind {kind}; give the new \
-                     sink another name",
+                    "sink name {} was previously used for a sink of kind {kind}; give the new sink another name",
                     sink.name
                 )));
             }

@@ -66,8 +66,9 @@ async fn load_ledger(
     .map_err(to_failure)?;
     result.map_err(|OutOfOrderError { origin, later }| {
         to_failure(BackupError::Damaged(format!(
-            "the usage records in the backup are out of order (origin {origin} follows origin {later}); \
-             run `meridian backup verify`, or select another backup with --backup"
+            "the backup is corrupt: its usage records are \
+             out of order (origin {origin} must come before origin {later}); run \
+             `meridian backup verify`, or select another backup with --backup"
         )))
     })?;
     Ok((ledger, Month::of(created_at)))

@@ -145,9 +145,10 @@ pub async fn run(args: Args) -> Outcome {
             eprintln!("{invoiced_notice}; its spending commitments and credits carry over");
         } else {
             eprintln!(
-                "warning: {invoiced_notice}, but its balance was not restored: the organisation is \
-                 missing from this cluster or was already invoiced here. To avoid billing twice, compare \
-                 the draft invoices with `meridian backup invoices` before you seal them"
+                "warning: {invoiced_notice}, but its balance was not restored, because the organisation \
+                 is missing from this cluster or already has invoices here. To avoid billing twice, run \
+                 `meridian backup invoices` and compare its output with the draft invoices before you \
+                 seal any"
             );
         }
     }
@@ -195,8 +196,8 @@ fn print_warnings(
     for (queue, dead_letters) in &groups.not_redrivable {
         let dead_letters = human::pluralise(*dead_letters as u64, "dead letter");
         eprintln!(
-            "{queue}: {dead_letters} cannot be redriven, because the original events are not in the backup. \
-             Republish the events from the dead-letter stream"
+            "{queue}: {dead_letters} cannot be redriven, because the original events are not in the \
+             backup. To retry them, read them from the dead-letter stream and publish them again"
         );
     }
     rejection_messages
@@ -306,8 +307,8 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
     let has_conflict = plan.streams.iter().any(|stream| matches!(stream.state, StreamState::Conflict(_)));
     let message = match (has_conflict && !skip_conflicts, plan.streams.len()) {
         (true, 1) => {
-            "the stream cannot be restored, so the restore would fail; use --stream and --as to restore \
-             the stream under another name"
+            "the stream cannot be restored under this name, so the restore would fail; use --stream and \
+             --as to restore the stream under another name"
         }
         (true, _) => {
             "some streams cannot be restored, so nothing would be restored; add --missing-only to \

@@ -179,7 +179,7 @@ impl Demo {
             return Ok(());
         }
         let message =
-            format!("measured round trip is shorter than configured: {}", too_fast_links.join(", "));
+            format!("the simulated WAN is not adding the configured latency: the measured round trip is too short for {}", too_fast_links.join(", "));
         Err(Failure { exit: Exit::CheckFailed, message })
     }
 

@@ -71,8 +71,8 @@ pub async fn run(args: Args) -> Outcome {
     }
     if !all_groups_exported {
         eprintln!(
-            "meridian: skipped regional consumer groups and work queues; to export them, pass --region \
-             with the region that the Terraform provider connects to"
+            "meridian: skipped regional consumer groups and work queues; to export them, set --region to \
+             the region that your Terraform provider connects to"
         );
     }
     if args.tenant.is_none() {

@@ -31,7 +31,7 @@ pub async fn update(args: Update, kind: GroupKind) -> Outcome {
         if suggest::for_group(&admin, stream, group, result).await? {
             eprintln!("{kind} {group} of stream {stream} is now global");
         } else {
-            eprintln!("{kind} {group} of stream {stream} already has this scope");
+            eprintln!("{kind} {group} of stream {stream} already has the requested scope");
         }
     }
     args.selector.set_protection(&admin, kind, args.deletion_protection).await?;

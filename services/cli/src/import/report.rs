@@ -83,7 +83,7 @@ impl ImportReporter {
         match self.last_progress.as_ref().filter(is_done) {
             Some(final_progress) => (
                 format!(
-                    "the import stopped after Kafka was drained{}",
+                    "the import stopped after all events were copied from Kafka{}",
                     format_skipped_topics(final_progress)
                 ),
                 exit_code(final_progress),
@@ -194,7 +194,8 @@ fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
     match state {
         GroupState::InKafka => ("in_kafka", "is consuming from Kafka; its offsets are being synced"),
         GroupState::AwaitingCopy => {
-            ("waits", "has stopped in Kafka, and is waiting for the import to reach its offsets")
+            ("waits", "has no members in Kafka, but is not ready: the import has not yet copied the events up to \
+             the group's committed offsets")
         }
         GroupState::Ready => {
             ("ready", "is ready: it has no members in Kafka, and will resume on Meridian where it stopped")
@@ -207,7 +208,7 @@ fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
         ),
         GroupState::BadName => (
             "bad_name",
-            "is skipped: its group ID, with special characters escaped, is too long or collides with \
+            "is skipped: after special characters are escaped, its group ID is too long or the same as \
              another group's ID",
         ),
         GroupState::Queue => (
@@ -217,8 +218,8 @@ fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
         ),
         GroupState::Unknown => (
             "unknown",
-            "has members in Kafka and may be consuming these topics, but has no offsets to import (it is \
-             a share group or has committed nothing)",
+            "has members in Kafka that may be consuming the imported topics, but has no offsets to \
+             import (it is a share group, or has never committed an offset)",
         ),
     }
 }

@@ -181,8 +181,8 @@ fn format_missing_events(link: &LinkRow) -> String {
 /// received the confirmation.
 fn risk_footnote(report: &LagReport) -> Option<&'static str> {
     report.at_risk.iter().any(|risk| risk.events > 0).then_some(
-        "(link lag: events known to be missing from the mirror. Data at risk: events that no other \
-         region has confirmed storing)",
+        "(Link lag counts events that a mirror is known to be missing. Data at risk counts events that \
+         no other region has confirmed storing.)",
     )
 }
 

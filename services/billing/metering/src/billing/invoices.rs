@@ -92,7 +92,7 @@ impl Billing {
             self.gateway().authorize(&Resource::Cluster)?;
             Err(ApiError::new(
                 Reason::NotReady,
-                "the principal's grants changed during the request; try again",
+                "cannot look up the invoice: your permissions changed during the request; try again",
             ))
         })
     }

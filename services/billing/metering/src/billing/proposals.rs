@@ -34,7 +34,7 @@ impl Billing {
             Outcome::BillingChanged { changed, revision, first_invoice_number } => {
                 if self.catalog().state().revision() < revision {
                     return Err(retry_error(
-                        "the change was committed, but this node has not applied it yet",
+                        "the billing change was committed, but this node has not applied it yet",
                     ));
                 }
                 Ok(BillingOutcome { changed, first_invoice_number })
@@ -56,7 +56,8 @@ impl Billing {
         opening_balance.iter().try_for_each(meridian_invoice::check_opening_balance)?;
         if invoices == 0 || invoices.max(credit_notes) > u64::from(u32::MAX) {
             let message = format!(
-                "invalid invoice numbers: `invoices` must be 1 to {0}, and `credit_notes` must be at most {0}",
+                "cannot restore invoice numbers: `invoices` must be from 1 to {0}, and `credit_notes` \
+                 must be at most {0}",
                 u32::MAX
             );
             return Err(ApiError::new(Reason::InvalidArgument, message));

@@ -129,7 +129,8 @@ impl UsageMeter {
 
     async fn save_reports(&self, reports: Vec<u8>) {
         if let Err(error) = self.with_report_file(move |file| file.save_reports(&reports)).await {
-            tracing::warn!(%error, "failed to save usage reports to disk; reports that are not yet in the log will not be billed");
+            tracing::warn!(%error, "failed to save usage reports to disk; if this node stops before the reports reach the usage \
+             stream, their usage will not be billed");
         }
     }
 

@@ -118,7 +118,7 @@ impl UsageMeter {
     /// Rebuilds the ledger after late frames from a past incarnation. The new ledger is built separately, so that
     /// callers never see a partial one.
     async fn rebuild_ledger(&self, context: &MeteringContext) -> BTreeMap<RegionId, ApiError> {
-        tracing::info!("received usage from before a region was restored; recomputing the usage totals");
+        tracing::info!("received late usage frames that predate a region's restore; recomputing the usage totals");
         let rebuilt_ledger = Arc::default();
         let Some(errors) = self.read_regions(context, &rebuilt_ledger).await else {
             return [(self.host().local_origin().region, out_of_order_error())].into();

@@ -66,8 +66,8 @@ impl UsageMeter {
         for batch in &batches {
             if batch.base_offset > next_offset {
                 let message = format!(
-                    "cannot compute invoices: this region is missing usage frames {next_offset} to {} from \
-                     origin {}; send the request to another region",
+                    "cannot compute invoices: this region is missing usage frames {next_offset} to {} \
+                     from origin {}; send the request to another region",
                     batch.base_offset.0 - 1,
                     self.catalog().state().origin_name(lane.origin)
                 );
@@ -130,8 +130,9 @@ impl UsageMeter {
 
     fn incomplete_cut_error(&self, origin: Origin, available_end: Offset, required_end: Offset) -> ApiError {
         let message = format!(
-            "cannot compute the invoice yet: it needs {required_end} usage frames from origin {}, but region \
-             {} has only {available_end}. Try again, or send the request to the region that sealed the invoice",
+            "cannot compute the invoice yet: it needs {required_end} usage frames from origin {}, but \
+             region {} has only {available_end}. Try again, or send the request to the region that \
+             sealed the invoice",
             self.catalog().state().origin_name(origin),
             self.local_node().region
         );
@@ -141,5 +142,5 @@ impl UsageMeter {
 
 /// Builds the error for a frame that a freshly built ledger rejects.
 pub(super) fn out_of_order_error() -> ApiError {
-    ApiError::new(Reason::Internal, "internal error: the usage ledger rejected correctly ordered usage frames as out of order")
+    ApiError::new(Reason::Internal, "internal error: valid usage frames were rejected as out of order; please report this as a bug")
 }

@@ -141,7 +141,8 @@ impl UsageMeter {
                     .propose_change(Change::billing(BillingChange::Published(last_written_fact), None))
                     .await
                 {
-                    tracing::debug!(%error, "failed to clean up billing changes in the catalog after writing them to the usage stream");
+                    tracing::debug!(%error, "failed to remove billing changes from the catalog; they are already saved in the \
+                     usage stream");
                 }
             }
         }

@@ -75,7 +75,7 @@ impl HttpClient {
             return Err(response.error_summary);
         }
         serde_json::from_str(&response.body_text)
-            .map_err(|_| format!("url does not point to the expected service: {}", response.error_summary))
+            .map_err(|_| format!("the service did not respond with JSON; check the sink's `url`. Response: {}", response.error_summary))
     }
 
     fn url_for(&self, path: &str) -> String {

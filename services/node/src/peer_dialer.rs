@@ -85,7 +85,8 @@ impl PeerAddress {
         if is_expected_node {
             suspect.take_if(|suspect| *suspect == address);
         } else {
-            tracing::debug!(%node, %address, "the node did not respond on its connection");
+            tracing::debug!(%node, %address, "the peer node did not respond at this address, or a different node responded; its other \
+             addresses will be tried first");
             *suspect = Some(address);
         }
         is_expected_node

@@ -253,7 +253,7 @@ impl Reader {
             Ok(frame)
         } else {
             self.quarantine().add(row.shard, row.seq..=row.seq);
-            Err(format!("the index points to frame {} of shard {}", header.seq, header.shard_id()))
+            Err(format!("the index is corrupt: its entry points to the wrong frame (frame {} of shard {})", header.seq, header.shard_id()))
         }
     }
 }

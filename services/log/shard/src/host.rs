@@ -74,7 +74,7 @@ pub enum OpenError {
     #[error(transparent)]
     Index(#[from] IndexError),
     /// The node is shutting down.
-    #[error("this node is closing its shards")]
+    #[error("cannot open the shard: this node is shutting down")]
     Closed,
     /// A checkpoint frame cannot be decoded.
     #[error("frame {1} of shard {0}: {2}")]
@@ -298,7 +298,8 @@ impl ShardHost {
 
     /// Truncates the unapplied frames of a past incarnation before any reader can see them.
     fn discard_from(&self, shard: ShardId, from: Seq) {
-        tracing::warn!(%shard, %from, "discarding this shard's unapplied frames, because its region was restored");
+        tracing::warn!(%shard, %from, "the shard's region was restored: discarding log entries from before the restore that are not \
+         known to be committed");
         let entries = vec![Entry::Truncation { shard, from }];
         self.shared.writer.submit(Submission { shard, entries, on_flushed: Box::new(|_| {}) });
     }
@@ -512,7 +513,7 @@ impl ShardHost {
         match tokio::task::spawn_blocking(flush).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => (self.shared.on_fatal)(format!("the index cannot be flushed: {error}")),
-            Err(error) => tracing::warn!(%error, "the index flush did not complete"),
+            Err(error) => tracing::warn!(%error, "failed to flush the index to disk: the flush task stopped unexpectedly"),
         }
     }
 

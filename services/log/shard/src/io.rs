@@ -171,7 +171,8 @@ pub enum Rejection {
     #[error("this node is not the shard's active leader; try again")]
     NotLeader,
     /// The producer has already written with a newer epoch.
-    #[error("producer epoch {received} is fenced by epoch {current}; initialise a new producer")]
+    #[error("the producer is fenced: its epoch {received} is older than the current epoch {current}; initialise \
+     a new producer")]
     ProducerFenced {
         /// The batch's producer epoch.
         received: ProducerEpoch,
@@ -228,7 +229,7 @@ pub enum ReplicationError {
         reason: &'static str,
     },
     /// The shard's leader lacks a frame that this replica knows is committed, so the logs have diverged.
-    #[error("the leader is missing committed frame {seq}")]
+    #[error("the replica has diverged from its leader: frame {seq} is committed, but is missing from the leader's log")]
     LeaderMissingFrame {
         /// The committed frame.
         seq: Seq,

@@ -42,7 +42,7 @@ impl OpenPlan {
                 plan.damaged_seqs.insert(Seq::ZERO.next()..=applied);
                 plan.add_doubt(
                     applied.next(),
-                    "the volume has no data for this shard, although the index lists the shard",
+                    "this shard's data is missing from the disk, although the node's index lists the shard",
                 );
             }
             None if has_hidden_damage => {
@@ -101,7 +101,8 @@ impl OpenPlan {
         if let Some(from) = recovered.doubt_from {
             self.add_doubt(
                 from,
-                "this replica has not caught up yet, and may have lost frames before the node last stopped",
+                "this replica may have lost data before the node last stopped, and has not caught up \
+                 with its leader yet",
             );
         }
         if is_past {
@@ -121,7 +122,7 @@ impl OpenPlan {
     pub fn mark_broken_at(&mut self, seq: Seq) {
         self.add_doubt(
             seq,
-            "the shard's log is damaged at this frame, so later frames are quarantined",
+            "the shard's log is damaged: all data after the damaged position is quarantined",
         );
     }
 

@@ -572,7 +572,8 @@ impl TaskState {
         let (sync_tx, shard) = (self.sync_tx.clone(), self.task.shard);
         match from {
             Some(from) => {
-                tracing::warn!(%shard, %from, "this replica may have lost the end of its log; it is marked as in doubt until it catches up");
+                tracing::warn!(%shard, %from, "this replica may have lost its most recent writes; its log is not trusted until it \
+                 catches up with the leader");
             }
             None => tracing::info!(%shard, "this replica has caught up and is no longer in doubt"),
         }

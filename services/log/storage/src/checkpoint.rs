@@ -103,7 +103,7 @@ impl DroppedRun {
             if header.kind == FrameKind::Checkpoint { decode_payload(&checkpoint.payload) } else { None };
         let (lanes, producers) = decoded.ok_or("the checkpoint cannot be decoded")?;
         if header.last_seq() < header.seq {
-            return Err("the checkpoint ends before it starts");
+            return Err("the checkpoint is corrupt: its last sequence number is lower than its first");
         }
         Ok(Self { first_seq: header.seq, last_header: header, lanes, producers })
     }

@@ -109,10 +109,10 @@ pub enum FrameError {
     #[error("found {0} unexpected bytes after the frame")]
     Trailing(usize),
     /// Header CRC mismatch: the bytes are corrupt, or no frame starts here.
-    #[error("the frame's header fails its CRC")]
+    #[error("the frame is corrupt: its header checksum (CRC) does not match")]
     HeaderCrc,
     /// Payload CRC mismatch: the bytes are corrupt.
-    #[error("the frame's payload fails its CRC")]
+    #[error("the frame is corrupt: its payload checksum (CRC) does not match")]
     PayloadCrc,
     /// Written by a newer version of Meridian.
     #[error("frame version {0} is not supported by this release: upgrade the node")]
@@ -121,10 +121,10 @@ pub enum FrameError {
     #[error("frame kind {0} is not supported by this release: upgrade the node")]
     Kind(u8),
     /// The payload length exceeds [`FRAME_PAYLOAD_BYTES_MAX`].
-    #[error("a payload of {0} bytes exceeds the limit of {max}", max = FRAME_PAYLOAD_BYTES_MAX)]
+    #[error("the frame's payload is too large: {0} bytes, maximum {max}", max = FRAME_PAYLOAD_BYTES_MAX)]
     TooLong(u32),
     /// A reserved field is not zero: written by a newer version of Meridian.
-    #[error("the frame uses a reserved field: upgrade the node")]
+    #[error("the frame was written by a newer release (a reserved header field is set): upgrade the node")]
     Reserved,
 }
 

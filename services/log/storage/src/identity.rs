@@ -265,8 +265,9 @@ impl DiskIdentity {
 fn recovery_advice(name: &str) -> &'static str {
     match name {
         BOOT_FILE => {
-            "the node needs this file to count its starts. Restore the file from a backup taken after \
-             the node's last start. Without such a backup, replace the node with one that has a new id"
+            "this file records how many times the node has started, and is required. Restore the file \
+             from a backup taken after the node's last start. Without such a backup, replace the node \
+             with one that has a new id"
         }
         _ => {
             "the volume cannot be read without this file. Restore the file from any backup of this disk. \

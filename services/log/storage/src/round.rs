@@ -74,7 +74,7 @@ pub enum RoundError {
     #[error("no valid write header at this position")]
     NotARound,
     /// Written by a newer version of Meridian.
-    #[error("round version {0} is not supported by this release: upgrade the node")]
+    #[error("the data on disk has write format version {0}, which this release does not support: upgrade the node")]
     Version(u16),
 }
 

@@ -170,7 +170,8 @@ impl NodeConfig {
             return Err(self.setting_error(
                 key,
                 format!(
-                    "node {} is a founder, so its addresses come from cluster.nodes; remove this key",
+                    "node {} is a founder (it is listed in cluster.nodes), so its addresses are set in \
+                     that list; remove this key",
                     local_node.id
                 ),
             ));
@@ -179,7 +180,8 @@ impl NodeConfig {
             return Err(self.setting_error(
                 "node.region",
                 format!(
-                    "is {}, but cluster.nodes puts node {} in region {}",
+                    "is set to {}, but cluster.nodes lists node {} in region {}; use the same region in \
+                     both places",
                     local_node.region, local_node.id, founder.region
                 ),
             ));

@@ -56,7 +56,7 @@ pub enum ServeError {
         source: std::io::Error,
     },
     /// The region was restored under a new incarnation. The node must restart to write under it.
-    #[error("the region was restored and has a new incarnation, {origin}; restart this node")]
+    #[error("this node's region was restored and now writes as {origin}; restart this node to resume writing")]
     Restored {
         /// The region's new origin.
         origin: Origin,

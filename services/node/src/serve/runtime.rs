@@ -34,7 +34,8 @@ pub(super) fn run(
     while Arc::strong_count(&data_dir.disk) > 1 {
         if Instant::now() >= deadline {
             tracing::error!(
-                "the volume is still open after the node stopped: it stays locked until the process exits"
+                "the node has stopped, but its data files are still open; they stay locked until the \
+                 process exits"
             );
             break;
         }

@@ -67,7 +67,7 @@ impl WaitReason {
                 serve(incoming, tls, service, http_limits, kafka_port, CancellationToken::new()).await;
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot start reporting this node's startup status to clients")
+                tracing::warn!(%error, "cannot start the temporary server that tells clients that this node is still starting")
             }
         }
         pending().await

@@ -76,7 +76,8 @@ impl StepReceiver {
             {
                 tracing::warn!(
                     batches,
-                    "tracing skipped some sampled events, because batches are arriving too fast"
+                    "some sampled events were not traced, because event batches arrive faster than \
+                     tracing can process them"
                 );
             }
         }

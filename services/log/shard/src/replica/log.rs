@@ -134,7 +134,7 @@ impl Log {
 
     /// Removes every frame after `seq`, which must not be below the applied mark.
     pub fn truncate(&mut self, seq: Seq) {
-        assert!(seq >= self.applied_tip.point.seq, "a truncation after {seq} would drop applied frames");
+        assert!(seq >= self.applied_tip.point.seq, "internal error: truncating the log after frame {seq} would delete frames that are already applied");
         while let Some(frame) = self.unapplied.pop_back_if(|frame| frame.tip.point.seq > seq) {
             match frame.lane {
                 Some(lane) if frame.base_offset == Offset::ZERO => drop(self.next_offsets.remove(&lane)),

@@ -416,7 +416,7 @@ impl SimFile {
         let mut state = self.state.lock();
         state.check_alive()?;
         if state.generation != self.generation {
-            return Err(io::Error::other("a handle of a process that has ended"));
+            return Err(io::Error::other("cannot use the file handle: the simulated process that opened it has exited"));
         }
         // Remove the content during the call, so that it and the rest of the state can both be borrowed mutably. An
         // unlinked file lives on while it is open, as on Unix.

@@ -31,7 +31,7 @@ impl DeadBytes {
                     (parse_u64(key.get(1..)?)?, parse_u64(value.get(..8)?)?, parse_u64(value.get(8..)?)?);
                 Some((file, DeadBytes { bytes, first_dead_at: Timestamp(since) }))
             };
-            let error = RowError::Value("invalid record of a file's deleted data");
+            let error = RowError::Value("cannot decode the count of deleted bytes in a volume file");
             parse().ok_or(IndexError::InvalidRow { family: Family::Cursors, key: key.clone(), error })
         };
         pairs.into_iter().map(parse_row).collect()

@@ -34,8 +34,8 @@ pub enum IndexError {
         supported: u32,
     },
     /// A frame is not the next one in its shard.
-    #[error("cannot index shard {shard}: expected frame {expected}, but got frame {got}; replay from the last \
-     applied frame")]
+    #[error("internal error: frames of shard {shard} reached the index out of order: expected frame {expected}, \
+     but got frame {got}")]
     OutOfOrder {
         shard: ShardId,
         /// The seq after the applied mark or the previous frame.
@@ -45,13 +45,13 @@ pub enum IndexError {
     },
     /// A frame's chain hash does not follow from the previous frame's.
     #[error(
-        "cannot index frame {seq} of shard {shard}: it does not follow the previous frame, so the \
-         replica must be fenced"
+        "the log of shard {shard} is inconsistent: frame {seq} does not match the previous frame's hash. \
+         This replica must stop accepting writes"
     )]
     ChainMismatch { shard: ShardId, seq: Seq },
     /// The frames to apply include one from another shard.
     #[error(
-        "cannot index frame {seq}: it belongs to shard {got}, not to shard {shard}"
+        "internal error: cannot index frame {seq}: it belongs to shard {got}, not to shard {shard}"
     )]
     WrongShard {
         /// The shard whose frames are being applied.
@@ -62,8 +62,8 @@ pub enum IndexError {
     },
     /// A batch does not start at its lane's end offset.
     #[error(
-        "the log is inconsistent: lane {lane} ends at offset {end}, but frame {seq} starts at offset \
-         {got}. The replica must be fenced"
+        "the log is inconsistent: lane {lane} ends at offset {end}, but the next batch (frame {seq}) \
+         starts at offset {got}. This replica must stop accepting writes"
     )]
     LaneGap {
         lane: Lane,
@@ -75,8 +75,8 @@ pub enum IndexError {
     },
     /// A lane appears in a second shard of its origin.
     #[error(
-        "cannot index frame {seq} of shard {got}: its lane {lane} belongs to shard {home}, so the \
-         replica must be fenced"
+        "the log is inconsistent: frame {seq} is in shard {got}, but its lane {lane} belongs to shard \
+         {home}. This replica must stop accepting writes"
     )]
     LaneShardMismatch {
         lane: Lane,
@@ -92,7 +92,8 @@ pub enum IndexError {
     )]
     NotApplied { shard: ShardId, seq: Seq },
     /// An `Events` frame has no events, or would overflow the offset range.
-    #[error("frame {seq} of lane {lane} has an invalid event count ({events}): the replica must be fenced")]
+    #[error("the log is corrupt: frame {seq} of lane {lane} has an invalid event count ({events}). This replica \
+     must stop accepting writes")]
     InvalidEventCount {
         lane: Lane,
         seq: Seq,

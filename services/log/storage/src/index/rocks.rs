@@ -108,7 +108,8 @@ impl RocksKeyValue {
             *compaction_enabled = has_room;
             tracing::info!(
                 held_back = !has_room,
-                "index compaction was paused (held_back=true) or resumed because free disk space changed"
+                "free disk space changed, so index compaction is now paused (if held_back=true) or \
+                 running again (if held_back=false)"
             );
         }
     }
@@ -233,7 +234,7 @@ fn check_format(dir: &Path) -> Result<(), KvError> {
         StoredFormat::Newer(found) => {
             Err(KvError::NewerFormat { dir: dir.display().to_string(), found, supported: LATEST_FORMAT })
         }
-        StoredFormat::Invalid => Err(KvError::Damaged { detail: "its format is not a number".to_owned() }),
+        StoredFormat::Invalid => Err(KvError::Damaged { detail: "the stored format version is not a number".to_owned() }),
     }
 }
 

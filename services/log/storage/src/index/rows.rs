@@ -267,7 +267,7 @@ fn encode_count(count: usize, out: &mut Vec<u8>) {
 fn decode_count(fields: &mut FieldReader<'_>) -> Result<usize, RowError> {
     match usize::from(fields.u16()?) {
         0 => Err(RowError::Value("a row of no frames")),
-        count if count > MAX_FRAMES_PER_ROW => Err(RowError::Value("a row of too many frames")),
+        count if count > MAX_FRAMES_PER_ROW => Err(RowError::Value("the frame count exceeds the maximum for one index row")),
         count => Ok(count),
     }
 }
@@ -406,7 +406,7 @@ impl Row for LaneRow {
             },
         };
         if row.start > row.end {
-            return Err(RowError::Value("a lane that ends before its start"));
+            return Err(RowError::Value("the lane's end offset is lower than its start offset"));
         }
         Ok(row)
     }
@@ -432,7 +432,7 @@ impl Row for ProducerState {
         let epoch = ProducerEpoch(fields.i16()?);
         let count = usize::from(fields.u8()?);
         if count > MAX_RECENT_BATCHES {
-            return Err(RowError::Value("more batches of a producer than are kept"));
+            return Err(RowError::Value("the producer's count of recent batches exceeds the maximum"));
         }
         let batches = (0..count)
             .map(|_| {

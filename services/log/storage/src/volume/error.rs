@@ -66,7 +66,8 @@ pub enum WriteError {
     },
     /// A frame does not follow the last one of its shard, which is a bug in the caller. Nothing was written.
     #[error(
-        "shard {shard} rejected frame {found}: it is out of order, because the previous frame is {last}"
+        "internal error: cannot write frame {found} of shard {shard}: it is out of order, because the \
+         last frame written is {last}"
     )]
     OutOfOrder {
         shard: ShardId,
@@ -90,10 +91,11 @@ pub enum ReadError {
     #[error("cannot read the frame at {0:?}: the location is outside the volume")]
     OutOfBounds(FrameLocation),
     /// The file was released. The index has the new locations of its live frames.
-    #[error("cannot read the frame at {0:?}: its file was released to reclaim space")]
+    #[error("cannot read the frame at {0:?}: the file that contained it was freed to reclaim disk space")]
     Released(FrameLocation),
     /// The location holds a different frame, so the index is wrong.
-    #[error("expected frame {shard}:{seq} at {location:?}, but found frame {found_shard}:{found_seq}")]
+    #[error("the index is corrupt: it lists frame {shard}:{seq} at {location:?}, but that location contains \
+     frame {found_shard}:{found_seq}")]
     WrongFrame {
         location: FrameLocation,
         /// The requested shard.

@@ -142,8 +142,8 @@ impl Catalog {
         if self.deletions().any(|deletion| deletion.stream.tenant == id) {
             return reject(
                 "has a deleted stream that is still retained; check `meridian stream list --deleted`, \
-                 then try again. A deleted stream is retained until all nodes have applied the deletion, \
-                 or if events arrived after it",
+                 then try again. A deleted stream is retained until all nodes have applied the deletion. \
+                 It is also retained if it received events after the deletion",
             );
         }
         self.tenants.remove_mut(&id);

@@ -49,7 +49,7 @@ impl TryFrom<v1::CatalogChangeAccess> for AccessChange {
 
     fn try_from(wire: v1::CatalogChangeAccess) -> Result<Self, CatalogError> {
         let empty_error =
-            || CatalogError::new(CatalogErrorCode::Malformed, "the access control change is empty");
+            || CatalogError::new(CatalogErrorCode::Malformed, "invalid access control request: it does not specify an operation");
         Ok(match wire.change.ok_or_else(empty_error)? {
             WireChange::CreateTenant(name) => Self::CreateTenant(parse_field(&name)?),
             WireChange::DeleteTenant(name) => Self::DeleteTenant(parse_field(&name)?),

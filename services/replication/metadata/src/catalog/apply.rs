@@ -94,7 +94,7 @@ impl Catalog {
         if self.bootstrap_info.is_none() {
             return Err(reject(
                 Code::NotFounded,
-                "the cluster is not bootstrapped yet; wait for its founders to start",
+                "the cluster is not bootstrapped yet; wait for its initial nodes (the founders) to start",
             ));
         }
         let required_feature_level = required_level(change).number();
@@ -398,7 +398,7 @@ fn check_founders(genesis: &Genesis, regions: &BTreeSet<RegionId>) -> Result<(),
     for node in &genesis.nodes {
         check_node(node)?;
         if !ids.insert(node.id) || !disks.insert(node.disk) {
-            return Err(malformed(format!("node {} or its disk is listed twice", node.id)));
+            return Err(malformed(format!("the bootstrap configuration is invalid: node {} has the same node id or disk as another node", node.id)));
         }
         if !regions.contains(&node.region) {
             return Err(reject(

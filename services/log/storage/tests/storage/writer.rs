@@ -283,7 +283,7 @@ fn out_of_order_frame_is_fatal(mode: WriteMode) {
     let log = build_log(shard(0), 3, 10);
     submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(TIMEOUT).unwrap();
     let out_of_order_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
-    assert!(fixture.fatal_errors.recv_timeout(TIMEOUT).unwrap().to_string().contains("frame 3: it is out of order, because the previous frame is 1"));
+    assert!(fixture.fatal_errors.recv_timeout(TIMEOUT).unwrap().to_string().contains(&format!("frame 3 of shard {}: it is out of order, because the last frame written is 1", shard(0))));
     assert_eq!(out_of_order_ack.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
     fixture.thread.join().unwrap();
 }

@@ -170,7 +170,7 @@ async fn query_retention(
         Err((_, error)) => return Err(error.into()),
     };
     for region in &results.unreachable_regions {
-        eprintln!("meridian: region {region} is unreachable; its events are not included");
+        eprintln!("meridian: region {region} is unreachable, so the results do not include the events stored there");
     }
     let responses = results.responses.into_iter().map(|(_, response)| response).collect();
     Ok(RegionResponses {
@@ -352,8 +352,8 @@ fn check_cursor_in_range(cursor: &Cursor, responses: &[GetRetentionResponse]) ->
     }
     match cursor.lanes().find(|(lane, next)| *next > end_offsets.next(lane.origin, lane.partition)) {
         Some((lane, next)) => Err(Failure::input(format!(
-            "cannot trim beyond the end of the stream: the cursor points to offset {next}, which no \
-             region has reached (lane {lane})"
+            "cannot trim beyond the end of the stream: the cursor points to offset {next} of lane \
+             {lane}, but that offset does not exist yet in any region"
         ))),
         None => Ok(()),
     }
@@ -377,7 +377,8 @@ fn furthest_trim_cursor(responses: &[GetRetentionResponse]) -> Result<Cursor, Fa
 fn lane_of(retained_lane: &KeptLane) -> Result<Lane, Failure> {
     let lane = retained_lane.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
     lane.ok_or_else(|| {
-        Failure::input("invalid response from a node: missing lane; upgrade the `meridian` CLI")
+        Failure::input("invalid retention response from a node: the `lane` field is missing or invalid; upgrade the \
+         `meridian` CLI")
     })
 }
 

@@ -242,8 +242,8 @@ async fn delete(args: Delete) -> Outcome {
         delete_response => suggest::for_stream(&admin, &args.stream, delete_response).await?,
     };
     eprintln!("deleted stream {}", args.stream);
-    let consequence = "an unconfirmed node still accepts events for the deleted stream. To find those events, run \
-     `meridian stream list --deleted`";
+    let consequence = "until a node has applied the deletion, it still accepts events for the deleted stream. To find such \
+     events, run `meridian stream list --deleted`";
     warn_unconfirmed(&delete_response.unheard, consequence, &args.target, &admin).await;
     Ok(Exit::Ok)
 }
@@ -288,7 +288,7 @@ async fn create(args: Create) -> Outcome {
     let response = admin.create(&args.stream, settings).await?;
     warn_unconfirmed(
         &response.unheard,
-        "an unconfirmed node may reject events for the new stream",
+        "until a node has applied the change, it may reject events for the new stream",
         &args.target,
         &admin,
     )
@@ -315,9 +315,9 @@ async fn create(args: Create) -> Outcome {
 fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
     let stream = name.strip_prefix(region)?.strip_prefix('.').filter(|stream| !stream.is_empty())?;
     Some(format!(
-        "stream {name} hides the Kafka topic through which other regions read stream {stream} from \
-         region {region}. If {region} publishes to {stream}, Kafka consumers in other regions will miss \
-         the events. Delete stream {name} and choose a name that does not start with \"{region}.\""
+        "stream {name} hides the Kafka topic of the same name. Kafka consumers in other regions need \
+         that topic to read the events that region {region} publishes to stream {stream}. Delete stream \
+         {name} and choose a name that does not start with \"{region}.\""
     ))
 }
 
@@ -498,7 +498,7 @@ fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
         output::line(format_args!("  in {region}: {}", overrides.join(", ")))?;
     }
     if row.min_regions > 1 {
-        output::line(format_args!("min regions: {} before an event is acknowledged", row.min_regions))?;
+        output::line(format_args!("min regions: {} (regions that must store an event before it is acknowledged)", row.min_regions))?;
     }
     if row.deletion_protection {
         output::line("protected:   against deletion")?;

@@ -118,8 +118,8 @@ fn parse_regions_timeout(text: &str) -> Result<Duration, String> {
     let timeout = human::parse_time(text)?;
     if timeout > REGIONS_WITHIN {
         return Err(format!(
-            "the maximum wait for other regions is {}. Events are still mirrored after the timeout; \
-             `meridian lag` shows the replication lag",
+            "the maximum wait for other regions is {}; specify a shorter timeout. Mirroring continues \
+             after the timeout, and `meridian lag` shows its progress",
             human::exact_time(REGIONS_WITHIN)
         ));
     }

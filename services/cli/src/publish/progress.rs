@@ -65,8 +65,9 @@ impl Progress {
         if is_buffering && self.started_at.elapsed() >= BUFFERING_NOTICE_DELAY {
             self.is_buffering = None;
             self.print_notice(
-                "publishing has not started, because the --key-field or --time-field field is missing \
-                 from every event so far; use --allow-missing to publish events without the field",
+                "publishing has not started: no event so far has the field named by --key-field or \
+                 --time-field. Check the field name, or use --allow-missing to publish events without \
+                 the field",
             );
         }
         let events = stats.acked_events();

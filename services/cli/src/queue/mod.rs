@@ -236,8 +236,8 @@ fn describe_redrive(redriven: u32, unrecoverable_count: u32) -> String {
     match unrecoverable_count {
         0 => redriven,
         unrecoverable_count => format!(
-            "{redriven}; {} cannot be redriven, because the original events were deleted from the \
-             stream. Consume the dead-letter stream to get those events",
+            "{redriven}; {} cannot be redriven, because the source stream no longer stores the \
+             originals. To get copies, consume the dead-letter stream",
             human::events(u64::from(unrecoverable_count))
         ),
     }

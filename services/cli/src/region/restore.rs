@@ -112,8 +112,8 @@ pub async fn run(args: Restore) -> Outcome {
         let surviving_voters = plan.voters.iter().filter(|voter| !plan.lost.contains(voter)).count();
         if surviving_voters > plan.voters.len() / 2 {
             eprintln!(
-                "the region still has {surviving_voters} of its {} voting nodes, which is a majority. The restore \
-             will be rejected unless a shard has lost a majority of its replicas",
+                "the region still has a majority of its voting nodes ({surviving_voters} of {}). In this \
+                 state, a restore is allowed only if a shard has lost a majority of its replicas",
                 plan.voters.len()
             );
         }
@@ -129,8 +129,8 @@ pub async fn run(args: Restore) -> Outcome {
     };
     let incarnation = client.admin().restore_region(request).await?;
     eprintln!(
-        "region {} now writes as incarnation {incarnation}. Publishing resumes when these nodes have \
-         recovered the data listed above: {}. These nodes can never rejoin: {}",
+        "restored region {} as incarnation {incarnation}. Publishing resumes when the remaining nodes \
+         ({}) have recovered the data listed above. The lost nodes ({}) can never rejoin the cluster",
         plan.region,
         names.labels(&plan.founders),
         names.labels(&plan.lost)
@@ -354,7 +354,8 @@ fn estimate_missing_data(region: &str, reports: &[NodeReport]) -> Option<(u64, u
 
 fn print_plan(plan: &RestorePlan, names: &NodeNames) -> Result<(), Failure> {
     output::line(format_args!(
-        "region {}: incarnation {} will be replaced by {}. Voters: {}; lost nodes: {}; new founders: {}",
+        "region {}: incarnation {} will be replaced by {}. Current voting nodes: {}; lost nodes: {}; \
+         nodes that will form the restored region: {}",
         plan.region,
         plan.incarnation,
         plan.incarnation + 1,
@@ -368,18 +369,19 @@ fn print_plan(plan: &RestorePlan, names: &NodeNames) -> Result<(), Failure> {
     }
     match (plan.missing_events, plan.missing_bytes) {
         (Some(0), _) => output::line(format_args!(
-            "missing: no known events. However, any event that was stored only on the lost nodes is lost"
+            "no events are known to be missing, but events stored only on the lost nodes cannot be recovered"
         )),
         (Some(events), Some(bytes)) => output::line(format_args!(
-            "missing: at least {} ({}). The region reported these events, but no reachable node stores them",
+            "missing: at least {} ({}). These events were published in the region, but no reachable node \
+             stores them",
             human::events(events),
             human::bytes(bytes)
         )),
-        _ => output::line(format_args!("missing: unknown, because no other region is reachable")),
+        _ => output::line(format_args!("cannot count the missing events: no other region is reachable")),
     }?;
     if !plan.silent.is_empty() {
         output::line(format_args!(
-            "unreachable nodes, which may store more data: {}",
+            "these nodes are unreachable and may store more recoverable data: {}",
             names.labels(&plan.silent)
         ))?;
     }

@@ -23,8 +23,8 @@ pub struct Grant {
 pub enum GrantScopeError {
     /// The role cannot be granted on a single consumer group.
     #[error(
-        "role {0} cannot be granted on a consumer group; grant consumer or viewer on {1}, or grant {0} \
-         on the group's stream"
+        "role {0} cannot be granted on a consumer group. Either grant consumer or viewer on {1}, or \
+         grant role {0} on the stream that the group reads"
     )]
     OnGroup(Role, Resource),
     /// The billing role was granted on something other than the cluster.

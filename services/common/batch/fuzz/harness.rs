@@ -57,7 +57,7 @@ fn check_batch(data: &[u8]) {
     assert!(data.len() <= LIMITS.batch_bytes && info.uncompressed_bytes <= LIMITS.uncompressed_bytes);
     let Ok(view) = BatchView::new(data) else { panic!("validated, but not a batch") };
     let Offset(base) = view.base_offset();
-    let Ok(records) = decode(bytes, &LIMITS) else { panic!("the second decode rejected an accepted batch") };
+    let Ok(records) = decode(bytes, &LIMITS) else { panic!("internal error: a batch passed validation but could not be decoded; please report this as a bug") };
     let records: Vec<_> = records.collect();
     assert_eq!(records.len(), info.events as usize);
     assert!(records.iter().map(|r| r.offset.0).eq(base..base + u64::from(info.events)));
@@ -76,19 +76,19 @@ fn assert_round_trip(codec: Codec, producer: Option<Producer>, events: &[Event])
     }
     for event in events {
         if let Err(error) = builder.push(event) {
-            panic!("an event within the limits was rejected: {error}");
+            panic!("internal error: the batch builder rejected an event that is within the size limits: {error}");
         }
     }
     let batch = match builder.build() {
         Ok(batch) => batch,
-        Err(error) => panic!("a batch within the limits was rejected: {error}"),
+        Err(error) => panic!("internal error: the batch builder rejected a batch that is within the size limits: {error}"),
     };
     match decode(batch, &limits) {
         Ok(records) => {
             assert_eq!(records.info().producer, producer);
             assert!(records.map(|r| r.event).eq(events.iter().cloned()));
         }
-        Err(error) => panic!("a built batch failed to decode: {error}"),
+        Err(error) => panic!("internal error: cannot decode a batch that the batch builder has just encoded: {error}"),
     }
 }
 

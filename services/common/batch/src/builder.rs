@@ -126,7 +126,7 @@ impl BatchBuilder {
         self.buffer.reserve(bytes - self.buffer.len());
         varint::write(&mut self.buffer, body_bytes as i64);
         write_body(&mut self.buffer, event, timestamp_delta, index);
-        debug_assert_eq!(self.buffer.len(), bytes, "what was measured is what was written");
+        debug_assert_eq!(self.buffer.len(), bytes, "internal error: the encoded size of an event differs from its calculated size");
         self.base_timestamp = base_timestamp;
         self.max_timestamp = self.max_timestamp.max(timestamp);
         self.event_count += 1;

@@ -132,7 +132,8 @@ fn decompress_snappy_block(block: &[u8], records: &mut Vec<u8>, max_bytes: usize
         return Err(decompress_error(
             Codec::Snappy,
             format_args!(
-                "{} compressed bytes cannot expand to the declared {declared_len} bytes",
+                "the data is corrupt: its header declares {declared_len} uncompressed bytes, too many \
+                 for {} compressed bytes",
                 block.len()
             ),
         ));
@@ -156,7 +157,7 @@ fn decompress_lz4(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError>
     let header = bytes.strip_prefix(&LZ4_MAGIC).and_then(|unread| unread.first());
     match header {
         Some(flg) if flg & LZ4_VERSION_AND_INDEPENDENT == LZ4_EXPECTED_FLAGS => {}
-        Some(_) => return Err(decompress_error(Codec::Lz4, "not a version 1 frame of independent blocks")),
+        Some(_) => return Err(decompress_error(Codec::Lz4, "unsupported LZ4 frame format; use frame version 1 with independent blocks, as Kafka requires")),
         None => return Err(decompress_error(Codec::Lz4, "missing LZ4 frame header")),
     }
     let mut decoder = FrameDecoder::new(EofTracker { unread: bytes, hit_eof: false });

@@ -125,7 +125,7 @@ pub enum BatchError {
         bytes: usize,
     },
     /// The decompressed records exceed the size limit.
-    #[error("records decompress to more than {limit} bytes; send smaller batches")]
+    #[error("the batch is larger than the limit of {limit} bytes after decompression; send smaller batches")]
     Uncompressed {
         /// The maximum size, in bytes.
         limit: usize,
@@ -191,7 +191,7 @@ pub enum RecordFault {
     #[error("truncated in its {0}")]
     CutShort(&'static str),
     /// A variable-length integer is unterminated or overflows.
-    #[error("the {0} is a variable-length integer that overflows")]
+    #[error("the record is corrupt: the {0} is too large for its varint field")]
     Varint(&'static str),
     /// A length or count is below the field's minimum.
     #[error("invalid {field}: {length}")]
@@ -202,7 +202,7 @@ pub enum RecordFault {
         length: i32,
     },
     /// A length extends past the end of the record or batch.
-    #[error("the {field} declares {length} bytes, but only {left} remain")]
+    #[error("the record is corrupt: the {field} is {length} bytes, but only {left} bytes remain")]
     Beyond {
         /// The name of the record's length field.
         field: &'static str,
@@ -218,12 +218,12 @@ pub enum RecordFault {
     #[error("unknown record attributes {0:#04x}")]
     Attributes(u8),
     /// The offset delta does not match the record's position in the batch.
-    #[error("its offset delta is {0}; deltas must count up from 0")]
+    #[error("invalid offset delta {0}: the events of a batch must have offset deltas 0, 1, 2 and so on")]
     OffsetDelta(i32),
     /// A header key is not valid UTF-8.
     #[error("a header's key is not UTF-8")]
     HeaderKey,
     /// The timestamp is out of range.
-    #[error("its timestamp {0} is not a time in milliseconds since 1970 (0 to {MAX_TIMESTAMP})")]
+    #[error("invalid timestamp {0}: expected milliseconds since 1970, from 0 to {MAX_TIMESTAMP}")]
     Timestamp(i128),
 }

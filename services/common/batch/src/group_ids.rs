@@ -14,8 +14,8 @@ const ESCAPE_CHAR: char = '_';
 /// A group id that is empty or too long to map to a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a group id must have 1 to {most} bytes. An id that is not a valid stream name is limited to \
-     {escaped} bytes, where each byte other than a-z A-Z 0-9 . - counts as three",
+    "invalid group id: expected 1 to {most} bytes. If the id is not also a valid stream name, the limit \
+     is {escaped} bytes, and each byte other than a letter, digit, '.' or '-' counts as three bytes",
     most = NAME_BYTES,
     escaped = NAME_BYTES - ESCAPE_PREFIX.len()
 )]

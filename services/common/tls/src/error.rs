@@ -125,8 +125,8 @@ pub enum TlsError {
     },
     /// The CA is expired or not yet valid, so it cannot issue certificates.
     #[error(
-        "this CA is valid from {} until {} (the local clock reads {}), so its certificates would be \
-         rejected; create a new CA with `meridian pki init --dir DIR`, or correct the clock",
+        "cannot issue certificates: this CA is valid from {} until {}, but the local clock reads {}. \
+         Create a new CA with `meridian pki init --dir DIR`, or correct the clock",
         format_time(*from), format_time(*until), format_time(*now)
     )]
     AuthorityNotValid {
@@ -384,7 +384,7 @@ fn extract_san_name(name: &str) -> &str {
 fn alert_error(alert: AlertDescription) -> TlsError {
     let reason = match alert {
         AlertDescription::CertificateRequired => {
-            "it requires a client certificate; specify your certificate and its private key"
+            "the server requires a client certificate; specify your certificate and its private key"
         }
         AlertDescription::BadCertificate => {
             "the presented certificate is invalid or was issued for another host; issue a certificate \
@@ -406,7 +406,8 @@ fn alert_error(alert: AlertDescription) -> TlsError {
              listeners, and user and service certificates are for client listeners"
         }
         AlertDescription::UnsupportedCertificate => {
-            "the presented certificate was issued for another purpose"
+            "the presented certificate has an unsupported type or key usage; a server needs serverAuth, \
+             a client needs clientAuth, and a node needs both"
         }
         AlertDescription::ProtocolVersion | AlertDescription::HandshakeFailure => {
             let reason = "the two sides have no TLS version or cipher suite in common".to_owned();

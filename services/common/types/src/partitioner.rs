@@ -31,7 +31,7 @@ pub fn murmur2(key: &[u8]) -> u32 {
 /// # Panics
 /// If `partition_count` is 0. The catalog rejects such a stream.
 pub fn partition_for_key(key: &[u8], partition_count: u32) -> Partition {
-    assert!(partition_count > 0, "a stream has at least one partition");
+    assert!(partition_count > 0, "internal error: cannot choose a partition for a key, because the stream has 0 partitions");
     Partition((murmur2(key) & 0x7fff_ffff) % partition_count)
 }
 

@@ -10,7 +10,7 @@ use crate::{Partition, ShardNo, StreamId, TenantId};
 /// # Panics
 /// If `shards` is 0. The catalog rejects such a region.
 pub fn shard_of(stream: StreamId, partition: Partition, shards: u16) -> ShardNo {
-    assert!(shards > 0, "a region has at least one shard");
+    assert!(shards > 0, "internal error: cannot choose a shard for a partition, because the region has 0 shards");
     let mut hash_input = [0u8; 12];
     hash_input[..8].copy_from_slice(&stream.0.to_le_bytes());
     hash_input[8..].copy_from_slice(&partition.0.to_le_bytes());
@@ -23,7 +23,7 @@ pub fn shard_of(stream: StreamId, partition: Partition, shards: u16) -> ShardNo 
 /// # Panics
 /// If `shards` is 0. The catalog rejects such a region.
 pub fn shard_of_group(tenant: TenantId, group: &str, shards: u16) -> ShardNo {
-    assert!(shards > 0, "a region has at least one shard");
+    assert!(shards > 0, "internal error: cannot choose a shard for a partition, because the region has 0 shards");
     let hash_input = [&tenant.0.to_le_bytes()[..], group.as_bytes()].concat();
     ShardNo((xxh64(&hash_input, 0) % u64::from(shards)) as u16)
 }

@@ -168,7 +168,8 @@ pub fn count_publish_request(message: &[u8]) -> Result<PublishCounts, ApiError> 
     } else {
         ("headers in total", MAX_PUBLISH_HEADERS)
     };
-    let message = format!("a publish request can contain at most {limit} {kind}: split it, or send batches");
+    let message = format!("a publish request can contain at most {limit} {kind}; send several smaller requests, or send the \
+     events as encoded record batches");
     Err(ApiError::new(Reason::InvalidArgument, message).with("limit", limit))
 }
 

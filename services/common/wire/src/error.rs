@@ -68,7 +68,7 @@ reasons! {
         "Use only letters, digits, `.`, `_` and `-` in the name.",
     /// The partition count is zero, above the limit, or below the stream's current count.
     BadPartitionCount = "BAD_PARTITION_COUNT" => InvalidArgument:
-        "Specify 1 to 1,024 partitions, and at least the current count.",
+        "Specify 1 to 1,024 partitions. The partition count of an existing stream cannot be reduced.",
     /// The partition does not exist in the stream.
     NoSuchPartition = "NO_SUCH_PARTITION" => OutOfRange:
         "Fetch the stream's metadata again, and choose one of its partitions.",
@@ -77,7 +77,7 @@ reasons! {
         "Fetch the stream's metadata again, and repartition the events. The Rust client does this automatically.",
     /// An event exceeds the size limit.
     EventTooLarge = "EVENT_TOO_LARGE" => InvalidArgument:
-        "Store the value elsewhere, and publish a reference to it.",
+        "Store the event's value outside Meridian, and publish a reference to the value instead.",
     /// A batch exceeds the size limit, either as sent or after decompression.
     BatchTooLarge = "BATCH_TOO_LARGE" => InvalidArgument:
         "Send fewer events per batch.",
@@ -95,7 +95,8 @@ reasons! {
         "Create the tenant, or correct its name.",
     /// The request has no credentials, or its API key or certificate is invalid.
     Unauthenticated = "UNAUTHENTICATED" => Unauthenticated:
-        "Provide a valid API key, as `authorization: Bearer mk_…`, or a client certificate. The message says why authentication failed.",
+        "Provide a valid API key, as `authorization: Bearer mk_…`, or a client certificate. The error \
+         message says why authentication failed.",
     /// The principal does not have a required permission.
     PermissionDenied = "PERMISSION_DENIED" => PermissionDenied:
         "Ask an owner to grant the permission. The error message shows the smallest sufficient grant.",
@@ -105,14 +106,14 @@ reasons! {
          consumer in the group to create it.",
     /// A consumer group with this name already exists with a different scope.
     GroupExists = "GROUP_EXISTS" => AlreadyExists:
-        "Choose another name, or delete the group.",
+        "Choose another group name, or delete the existing group.",
     /// The consumer group has active members.
     GroupInUse = "GROUP_IN_USE" => FailedPrecondition:
         "Stop the members listed in the error message, or wait until their sessions expire.",
     /// Another process joined the group with the same instance id and replaced this member.
     GroupMemberFenced = "GROUP_MEMBER_FENCED" => FailedPrecondition:
-        "Stop this member: the other process now owns the partitions. To run both processes, give each a \
-         unique instance id.",
+        "Stop this consumer: another process with the same instance id now owns its partitions. To run \
+         both processes, give each a unique instance id.",
     /// The lease expired, and the event was leased to another worker or already settled.
     LeaseLost = "LEASE_LOST" => FailedPrecondition:
         "Stop processing the event. Extend leases before they expire, or request longer leases.",
@@ -127,16 +128,18 @@ reasons! {
         "Fetch the stream again, and reapply your change if it is still needed.",
     /// The request requires more regions than have nodes, or an unsupported durability level.
     DurabilityUnavailable = "DURABILITY_UNAVAILABLE" => Unimplemented:
-        "Request fewer regions, or publish with `LEVEL_REGION`.",
+        "Reduce the number of regions that must store each event, or publish with durability `LEVEL_REGION`.",
     /// The producer's epoch is out of date.
     ProducerFenced = "PRODUCER_FENCED" => FailedPrecondition:
         "Stop this producer: another producer has taken over its id. Call `InitProducer` to start a new session.",
     /// The producer's session expired, so it is unknown whether the batch was stored.
     ProducerExpired = "PRODUCER_EXPIRED" => FailedPrecondition:
-        "Read the stream to see which events were stored, then call `InitProducer` and continue. Resending the batch with a new id may duplicate it.",
+        "Read the stream to see which events were stored, then call `InitProducer` and continue. \
+         Resending the batch with a new producer id may store the batch twice.",
     /// The sequence number is neither the next expected one nor that of a recent batch.
     OutOfSequence = "OUT_OF_SEQUENCE" => FailedPrecondition:
-        "Send the preceding batches first. If they were already acknowledged, call `InitProducer`.",
+        "Send the batches with lower sequence numbers first. If those batches were already acknowledged, \
+         call `InitProducer` to start a new session.",
     /// The node has reached a resource limit and is temporarily rejecting requests.
     Overloaded = "OVERLOADED" => ResourceExhausted:
         "Reduce the load, or raise the setting given in the error message.",
@@ -161,8 +164,8 @@ reasons! {
          credit note.",
     /// The month has not ended in all regions, or an earlier month is not invoiced yet.
     MonthOpen = "MONTH_OPEN" => FailedPrecondition:
-        "Wait until the month has ended in all regions, or seal the earlier month first. The error \
-         message shows which applies.",
+        "If the month has not ended in all regions, wait until it has. If an earlier month has no sealed \
+         invoice, seal that month first.",
     /// Free disk space has fallen to the reserve.
     DiskFull = "DISK_FULL" => ResourceExhausted:
         "Enlarge the disk, or move shards to nodes with free space. Publishing resumes automatically.",
@@ -192,17 +195,19 @@ reasons! {
         "Start nodes until a majority of the regions is reachable. Publishing and reading are not affected.",
     /// The change was not applied because it could not be recorded in the audit stream.
     AuditUnavailable = "AUDIT_UNAVAILABLE" => Unavailable:
-        "Retry the request. If the error persists, fix the problem described in the error message. \
-         Either the region or the catalog must be able to store the audit record.",
+        "Retry the request. If the audit record still cannot be stored, fix the problem described in the \
+         error message. Either the local region or the cluster's catalog must be available to store the \
+         record.",
     /// The catalog rejected the change.
     CatalogRefused = "CATALOG_REFUSED" => FailedPrecondition:
-        "Follow the instructions in the message. Nothing was changed.",
+        "Follow the instructions in the error message. Nothing was changed.",
     /// The region's placement group rejected the change.
     PlacementRefused = "PLACEMENT_REFUSED" => FailedPrecondition:
-        "Follow the instructions in the message. Nothing was changed.",
+        "Follow the instructions in the error message. Nothing was changed.",
     /// The requested durability was not reached within the deadline. The data may still have been stored.
     DeadlineExceeded = "DEADLINE_EXCEEDED" => DeadlineExceeded:
-        "Retry the request. Resend a batch with the same sequence number, so that it is not stored twice.",
+        "Retry the request. When you resend a batch, keep its sequence number, so that the batch is not \
+         stored twice.",
     /// Stored data is corrupt.
     Damaged = "DAMAGED" => DataLoss:
         "Retry the request, or use another node: the data is repaired from other replicas or mirrors. If the error persists, check the node's log.",
@@ -214,7 +219,7 @@ reasons! {
         "Add the node with `meridian node add`.",
     /// The node was permanently removed from the cluster.
     NodeRemoved = "NODE_REMOVED" => PermissionDenied:
-        "Format an empty data directory with a new node id.",
+        "A removed node cannot rejoin. To reuse the machine, format an empty data directory with a new node id.",
     /// The two sides have no protocol version in common.
     VersionUnsupported = "VERSION_UNSUPPORTED" => FailedPrecondition:
         "Upgrade the client or node that runs the older release.",

@@ -266,13 +266,13 @@ impl Feed {
             effects.push(FeedEffect::Reject { shard, reason, last_seq, message });
         };
         let Some(mark) = mark else {
-            return reject(RejectReason::UnknownShard, Seq::ZERO, "this node has no such shard".into());
+            return reject(RejectReason::UnknownShard, Seq::ZERO, "the source node does not store the requested shard".into());
         };
         let mirror_end = from.prev();
         if mirror_end > mark.seq {
             // Only the origin's leader knows that no node can have more frames. Any other source is merely behind.
             let (reason, problem) = if mark.is_origin_leader {
-                (RejectReason::OriginShorter, "the origin region has fewer committed frames than its mirror")
+                (RejectReason::OriginShorter, "the origin region has lost committed data that its mirror still has")
             } else {
                 (RejectReason::Behind, "the source node is behind the mirror")
             };
@@ -324,7 +324,8 @@ impl Feed {
                 RejectReason::ChainDiffers,
                 format!("the mirror and its source have different data at or before frame {mirror_end}"),
             ),
-            Ok(None) => (RejectReason::Behind, format!("the source node is missing frame {mirror_end}")),
+            Ok(None) => (RejectReason::Behind, format!("the source node cannot verify the mirror's data: the source does not have frame \
+             {mirror_end}, the last frame in the mirror's log")),
             Err(damage) => (RejectReason::Damaged, damage),
         };
         self.fetches.remove(&shard);
@@ -360,7 +361,7 @@ impl Feed {
             }
             Ok(_) => {
                 self.fetches.remove(&shard);
-                let message = format!("cannot read frame {expected_seq}: the index points to different data");
+                let message = format!("the shard's index is corrupt: its entry for frame {expected_seq} points to different data");
                 effects.push(FeedEffect::Reject {
                     shard,
                     reason: RejectReason::Damaged,

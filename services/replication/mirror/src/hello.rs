@@ -115,8 +115,8 @@ impl PeerHello {
         } else if *incarnation != local.incarnation && *incarnation != Incarnation(0) {
             let local_incarnation = local.incarnation;
             format!(
-                "node {node} runs incarnation {incarnation} of region {region}, but this node expects \
-                 incarnation {local_incarnation}; one of the two nodes has not applied the restore yet"
+                "one of two nodes has not applied a region restore yet: node {node} runs incarnation \
+                 {incarnation} of region {region}, but this node expects incarnation {local_incarnation}"
             )
         } else {
             return Ok(());

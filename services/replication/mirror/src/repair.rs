@@ -117,10 +117,10 @@ impl Repairer {
             Ok::<_, ReadError>(range.map(|range| (range, is_intact)))
         });
         let read = read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        let (range, is_intact) = read.ok_or_else(|| format!("frame {seq} is not in the index"))?;
+        let (range, is_intact) = read.ok_or_else(|| format!("cannot check the log for damage: frame {seq} is not in the shard's index"))?;
         let (first, last) = (range.first_seq, range.last_seq);
         if is_intact {
-            tracing::debug!(%shard, %first, %last, "checked frames that were unverified at startup; they are intact");
+            tracing::debug!(%shard, %first, %last, "checked a part of the log that could not be verified at startup; no damage was found");
             return Ok(last.next());
         }
         let mut reason = "there is no other copy".to_owned();
@@ -206,7 +206,8 @@ async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Resu
             Some(In::Mark(mark))
                 if is_shard(mark.shard.as_ref(), range.shard) && mark.committed_seq < range.last_seq.0 =>
             {
-                return Err(format!("its replica of the shard ends at frame {}", mark.committed_seq));
+                return Err(format!("the node does not have all the data needed for the repair: its replica of the shard \
+                 ends at frame {}", mark.committed_seq));
             }
             _ => {}
         }

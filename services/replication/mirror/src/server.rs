@@ -443,7 +443,7 @@ impl FeedSession {
 
 fn parse_shard(shard: Option<&v1::ShardRef>) -> Result<ShardId, ApiError> {
     let shard = shard
-        .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the message does not specify a shard"))?;
+        .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "invalid replication request: it does not specify a shard"))?;
     Ok(ShardId::try_from(shard)?)
 }
 

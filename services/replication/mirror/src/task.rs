@@ -332,7 +332,7 @@ impl LinkTask {
         effects: &mut Vec<ConnectionsEffect>,
     ) -> Result<(), String> {
         let parse_shard = |shard: Option<&v1::ShardRef>| {
-            let shard = shard.ok_or("a message does not specify a shard")?;
+            let shard = shard.ok_or("the remote region sent a mirroring message that does not specify a shard")?;
             ShardId::try_from(shard).map_err(|error| error.to_string())
         };
         let input = match response {
@@ -455,7 +455,7 @@ impl LinkTask {
                 LinkEffect::Reconnect => {
                     // Do not return yet, because the effects for the other connections must still be executed.
                     disconnect_reason =
-                        Some("mirroring stalled while events were waiting".to_owned());
+                        Some("mirroring made no progress although the remote region has events to send".to_owned());
                     continue;
                 }
                 LinkEffect::Fetch { shard, from_seq, chain_before } => Out::Fetch(v1::FetchShard {

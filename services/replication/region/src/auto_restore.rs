@@ -98,7 +98,7 @@ async fn try_restore_region(
     }
     let restore = required_restore(&state, region, &statuses);
     let restore =
-        restore.ok_or("a majority of the region's voters still have their disks; start those nodes")?;
+        restore.ok_or("a restore is not needed: a majority of the region's voters still have their disks; start those nodes")?;
     tracing::warn!("most of the region's voting nodes have new disks; restoring the region automatically");
     execute_restore(restore, &non_members, catalog, clock).await
 }

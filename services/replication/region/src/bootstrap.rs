@@ -94,9 +94,9 @@ pub enum BootstrapError {
     Removed(NodeId),
     /// This node's cluster was bootstrapped while an earlier one with the same UUID still existed.
     #[error(
-        "split brain: node {0} belongs to an earlier cluster with the same UUID. This node stops \
-         serving, and its acknowledged events are missing from the earlier cluster. See \"A founder lost \
-         its disk\" in docs/operate/nodes.md"
+        "split brain: this node bootstrapped a second cluster with the same UUID as the original \
+         cluster, which node {0} belongs to. This node stops serving. The original cluster does not have \
+         the events that this node acknowledged. See \"A founder lost its disk\" in docs/operate/nodes.md"
     )]
     Superseded(NodeId),
     /// The round trip to a peer is too long for leader election.
@@ -229,7 +229,7 @@ pub async fn join_cluster(
             (GreetingOutcome::NotAdmitted, _) => "waiting to be admitted with `meridian node add`".to_owned(),
             _ if !may_bootstrap => "waiting to be admitted and to receive the catalog".to_owned(),
             (_, Some(_)) => {
-                "this node has no catalog and must not bootstrap a cluster; see its log".to_owned()
+                "this node has no catalog and must not bootstrap a cluster; see this node's log for the reason".to_owned()
             }
             (GreetingOutcome::Missing(missing_founders), None) => {
                 let nodes: Vec<String> = missing_founders.keys().map(|node| format!("node {node}")).collect();

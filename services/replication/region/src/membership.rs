@@ -14,7 +14,8 @@ use meridian_types::{Clock, NodeId, RegionName};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-const NODE_TOO_OLD_MESSAGE: &str = "cannot join this region: it has skipped a transaction, which requires release 0.3.0 or later; upgrade the node";
+const NODE_TOO_OLD_MESSAGE: &str = "this node cannot join the region: a transaction was skipped in the region, and only release 0.3.0 or \
+ later supports skipped transactions; upgrade the node";
 
 /// Continuously aligns the region's placement and its Raft members with the catalog.
 pub async fn reconcile_nodes(

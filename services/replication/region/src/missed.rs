@@ -154,7 +154,7 @@ impl GapRecorder {
         let gaps = match read {
             Ok(Ok(gaps)) => gaps,
             Ok(Err(error)) => {
-                tracing::error!(%shard, %error, "cannot determine which of the shard's events this region has missed");
+                tracing::error!(%shard, %error, "this region could not mirror some of the shard's events, and failed to determine which ones");
                 Vec::new()
             }
             // The node is shutting down.

@@ -97,8 +97,8 @@ fn check_move(
     if let Some(local_origin) = local_origin.filter(|local_origin| shard.origin.is_past(*local_origin)) {
         let current_shard = ShardId { origin: local_origin, ..shard };
         return Err(format!(
-            "cannot move shard {shard} on its own: it dates from before a region restore and moves with \
-             shard {current_shard}; move shard {current_shard} instead"
+            "cannot move shard {shard} on its own: it holds data from before a region restore, and \
+             always moves together with shard {current_shard}; move shard {current_shard} instead"
         ));
     }
     match target_status {

@@ -267,12 +267,12 @@ pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Bi
         state.organisations
     {
         let organisation =
-            Arc::new(organisation.ok_or_else(|| malformed("a billing row has no organisation"))?);
+            Arc::new(organisation.ok_or_else(|| malformed("the catalog's billing data is corrupt: an organisation record is empty"))?);
         let budgets = budgets.into_iter().map(|budget| (budget.name.clone(), Arc::new(budget))).collect();
         billing.insert_organisation(OrganisationRow { organisation, last_invoiced_month, currency, budgets });
     }
     for v1::CatalogRateCard { card, sealed_through: last_invoiced_month } in state.rate_cards {
-        let card = Arc::new(card.ok_or_else(|| malformed("a billing row has no rate card"))?);
+        let card = Arc::new(card.ok_or_else(|| malformed("the catalog's billing data is corrupt: a rate card record is empty"))?);
         billing.rate_cards.insert_mut(card.name.clone(), RateCardRow { card, last_invoiced_month });
     }
     for quota in state.principal_quotas {

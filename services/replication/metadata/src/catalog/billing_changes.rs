@@ -51,7 +51,7 @@ pub(super) fn required_billing_level(command: &v1::CatalogBilling) -> FeatureLev
 pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling, now: Timestamp) -> Reply {
     let v1::CatalogBilling { expected_version, change } = command;
     let terms_version =
-        || expected_version.ok_or_else(|| malformed("this billing change requires an expected version"));
+        || expected_version.ok_or_else(|| malformed("internal error: a billing change does not specify the catalog's expected billing version"));
     let mut first_invoice_number = 0;
     let changed = match change.ok_or_else(|| malformed("the billing change is empty"))? {
         BillingChange::StartMetering(window_ms) => start_metering(catalog, window_ms, now)?,
@@ -236,7 +236,8 @@ impl Billing {
             if row.organisation.id != invoice.organisation_id || invoice.kind() != v1::invoice::Kind::Invoice
             {
                 return Err(malformed(format!(
-                    "the invoice does not belong to the current organisation named {name}"
+                    "cannot issue the invoice: it is not a regular invoice, or organisation {name} was \
+                     deleted and recreated after the invoice was calculated"
                 )));
             }
             // YYYY-MM strings sort chronologically.

@@ -111,7 +111,8 @@ impl Catalog {
         };
         if let Some(recorded_replaced) = recorded_replaced {
             let message = format!(
-                "node {} already replaces node {recorded_replaced}, so it cannot replace node {replaced_node}",
+                "node {} cannot replace two nodes: it is already registered as the replacement for node \
+                 {recorded_replaced}, so it cannot also replace node {replaced_node}",
                 node.id
             );
             return Err(reject(Code::NodeChanged, message));
@@ -137,7 +138,8 @@ impl Catalog {
             return Err(reject(
                 Code::NodeChanged,
                 format!(
-                    "node {} already replaces node {replaced_node}; add node {} without --replaces",
+                    "node {} is already registered as the replacement for node {replaced_node}; add node \
+                     {} without --replaces",
                     other_node.id, node.id
                 ),
             ));

@@ -106,7 +106,8 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
     type Error = CatalogError;
 
     fn try_from(wire: v1::PastShards) -> Result<Self, CatalogError> {
-        let origin = wire.origin.ok_or_else(|| malformed("a past incarnation has no origin"))?;
+        let origin = wire.origin.ok_or_else(|| malformed("the catalog's record of a region restore is invalid: it does not specify the region and its \
+         previous incarnation"))?;
         let origin = Origin {
             region: RegionId(to_u16("region", origin.region)?),
             incarnation: Incarnation(to_u16("incarnation", origin.incarnation)?),

@@ -98,8 +98,9 @@ pub(super) fn put_quota(
         QuotaHolder::Principal(name) => {
             if quota.streams.or(quota.partitions).or(quota.stored_bytes).or(quota.mirrored_bytes).is_some() {
                 return Err(malformed(format!(
-                    "limits on streams, partitions, stored bytes and mirrored bytes apply only to \
-                     tenants; a quota for {name} can limit ingress, egress, requests and connections"
+                    "cannot set the quota of principal {name}: limits on streams, partitions, stored \
+                     bytes and mirrored bytes apply only to tenants; for a principal, limit ingress, \
+                     egress, requests or connections"
                 )));
             }
             catalog.access.check_principal(&name)?;

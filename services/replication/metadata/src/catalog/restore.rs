@@ -59,15 +59,15 @@ impl Catalog {
             return Err(reject(
                 Code::VersionConflict,
                 format!(
-                    "region {} is at incarnation {}, not {}: another restore completed first; check the \
-                     region's status again",
+                    "cannot restore region {}: another restore completed first (the region is at \
+                     incarnation {}, but this request expected {}); check the region's status again",
                     region.name, region.incarnation, restore.incarnation
                 ),
             ));
         }
         if region.incarnation.0 == u16::MAX {
             return Err(malformed(format!(
-                "region {} has reached the maximum number of incarnations",
+                "cannot restore region {}: it has reached the maximum number of restores",
                 region.name
             )));
         }
@@ -108,8 +108,9 @@ impl Catalog {
                 || !past.node_seqs.values().all(covers_all_shards)
             {
                 return Err(malformed(format!(
-                    "cannot record the end of incarnation {incarnation} of region {}: expected a past \
-                     incarnation and an end position for each of the {} shards",
+                    "internal error: cannot record where the logs of incarnation {incarnation} of region \
+                     {} end: the incarnation has not been replaced by a restore, or the request does not \
+                     cover all {} shards",
                     row.name, row.shard_count
                 )));
             }
@@ -176,9 +177,9 @@ impl Catalog {
             return Err(reject(
                 Code::RegionHealthy,
                 format!(
-                    "region {} does not need a restore: it still has {surviving_voters} of {} voters, \
-                     which is a majority. Start the remaining nodes, or replace the lost nodes one at a \
-                     time. (The count is for the whole region or for one of its shards.)",
+                    "region {} does not need a restore: the region or one of its shards still has a \
+                     majority ({surviving_voters} of {} voters). Start the remaining nodes, or replace \
+                     the lost nodes one at a time",
                     region.name,
                     voters.len()
                 ),

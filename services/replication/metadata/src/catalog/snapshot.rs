@@ -143,7 +143,7 @@ impl Catalog {
             let request_id: RequestId =
                 parse_request_id(&recorded_reply.request_id).map_err(to_unsupported)?;
             let reply =
-                recorded_reply.reply.ok_or_else(|| damaged_error("a recorded request has no reply"))?;
+                recorded_reply.reply.ok_or_else(|| damaged_error("the stored result of a recent request is missing"))?;
             let outcome = reply_from_wire(reply).map_err(to_unsupported)?.map_err(to_unsupported)?;
             catalog.recent_replies.push_back(Arc::new(RecordedReply { request_id, outcome }));
         }

@@ -31,7 +31,7 @@ pub trait PeerChannels: Send + Sync + 'static {
     /// Opens a dedicated connection to exactly `address`, to check that it reaches `node`. The default implementation
     /// fails.
     fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, ConnectError>> {
-        let reason = format!("connecting to the single address {address} is not supported here");
+        let reason = format!("cannot check address {address}: this type of peer connection cannot connect to a specific address");
         Box::pin(std::future::ready(Err(ConnectError { node, reason })))
     }
 }
@@ -116,7 +116,7 @@ impl<M: StateMachine> Peers<M> {
         let Some(header) = header else { return reject("the Raft message has no header".into()) };
         if header.group != M::GROUP {
             return reject(format!(
-                "the message reached Raft group {}, but is addressed to group {:?}",
+                "Raft group {} rejected a message that is addressed to Raft group {:?}",
                 M::GROUP,
                 header.group
             ));
@@ -124,8 +124,8 @@ impl<M: StateMachine> Peers<M> {
         let generation = header.generation.max(1);
         if generation != u32::from(self.generation) {
             return reject(format!(
-                "this node runs generation {} of the {} Raft group, but the message is for generation \
-                 {generation}",
+                "rejected a Raft message from before or after a region restore: this node runs \
+                 generation {} of the {} Raft group, but the sender runs generation {generation}",
                 self.generation,
                 M::GROUP
             ));
@@ -137,7 +137,8 @@ impl<M: StateMachine> Peers<M> {
         }
         if header.to_node != self.local_identity.node.0 {
             return reject(format!(
-                "the message reached node {}, but is addressed to node {}; an address points to the wrong node",
+                "node {} received a Raft message that is addressed to node {}; an address points to the \
+                 wrong node",
                 self.local_identity.node, header.to_node
             ));
         }

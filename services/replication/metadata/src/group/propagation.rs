@@ -44,7 +44,7 @@ impl<M: StateMachine> SharedGroupState<M> {
                 Err(status) if status.code() == Code::DeadlineExceeded => {}
                 Err(status) => {
                     let error = status.message();
-                    tracing::debug!(group = M::GROUP, %node, error, "a node did not report its applied index");
+                    tracing::debug!(group = M::GROUP, %node, error, "failed to check whether a node has applied the latest metadata change");
                     if failing_since.get_or_insert(now).elapsed() >= UNREACHABLE_TIMEOUT {
                         return false;
                     }

@@ -25,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Raft is stopped on this node.
-    #[error("the {group} group is stopped on this node")]
+    #[error("the {group} Raft group is stopped on this node")]
     Stopped { group: &'static str },
     /// No leader accepted the request, so it had no effect.
     #[error(
@@ -43,7 +43,7 @@ pub enum ProposeError {
     #[error(transparent)]
     Unsupported(#[from] UnsupportedError),
     /// The command is too large for the log.
-    #[error("the command has {bytes} bytes; the maximum is {max_bytes}")]
+    #[error("the metadata change is too large: {bytes} bytes, maximum {max_bytes}")]
     TooLarge { bytes: usize, max_bytes: usize },
 }
 
@@ -133,7 +133,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         if self.wait_for_index(index, deadline).await {
             return Ok(());
         }
-        let last_error = format!("this node has not yet applied entry {index}");
+        let last_error = format!("this node has not yet caught up to Raft log entry {index}");
         Err(ProposeError::NoLeader { group: M::GROUP, waited: timeout, last_error })
     }
 

@@ -62,7 +62,7 @@ impl<M: StateMachine> RaftServer<M> {
 }
 
 fn stopped_error<M: StateMachine>() -> Status {
-    ApiError::new(Reason::NotReady, format!("the {} group is stopped on this node", M::GROUP)).into()
+    ApiError::new(Reason::NotReady, format!("the {} Raft group is stopped on this node", M::GROUP)).into()
 }
 
 fn invalid_argument(error: InvalidMessageError) -> Status {
@@ -324,7 +324,7 @@ impl RaftService for RaftRouter {
         let (_, extensions, mut chunks) = request.into_parts();
         let Some(Chunk::Begin(snapshot_header)) = chunks.message().await?.and_then(|message| message.chunk)
         else {
-            return Err(invalid_argument(InvalidMessageError("the snapshot does not start with a header")));
+            return Err(invalid_argument(InvalidMessageError("the received Raft snapshot is invalid: it does not start with a header")));
         };
         match self.route_to_placement(snapshot_header.header.as_ref(), &extensions)? {
             Some(placement) => placement.install_snapshot(snapshot_header, chunks).await,
@@ -384,11 +384,11 @@ async fn receive_snapshot(
     let mut bytes = Vec::new();
     while let Some(message) = chunks.message().await? {
         let Some(Chunk::Data(data)) = message.chunk else {
-            return Err(invalid_argument(InvalidMessageError("a snapshot chunk has no data")));
+            return Err(invalid_argument(InvalidMessageError("the received Raft snapshot is invalid: one of its chunks has no data")));
         };
         if (bytes.len() + data.len()) as u64 > snapshot_header.length {
             return Err(invalid_argument(InvalidMessageError(
-                "the snapshot is longer than its declared size",
+                "the received Raft snapshot is longer than its declared size",
             )));
         }
         bytes.extend_from_slice(&data);

@@ -70,7 +70,7 @@ pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, Shar
         if set.is_sorted_by(|a, b| a < b) {
             Ok(set)
         } else {
-            Err(malformed(format!("the replica set of shard {id} is not sorted")))
+            Err(malformed(format!("the placement record of shard {id} is invalid: its replica node ids are repeated or out of order")))
         }
     };
     let members = set(wire.members)?;

@@ -24,7 +24,7 @@ impl Placement {
             return Err(reject(
                 Code::BadSet,
                 format!(
-                    "shard {shard} can have at most {}, not {}",
+                    "too many replicas: shard {shard} can have at most {}, not {}",
                     counted(self.replication_factor(), "replica"),
                     members.len()
                 ),
@@ -81,7 +81,8 @@ impl Placement {
                 return Err(reject(
                     Code::AlreadyElected,
                     format!(
-                        "node {} was already elected for shard {shard} in epoch {epoch}; start the next epoch",
+                        "cannot elect another leader: node {} was already elected for shard {shard} in \
+                         epoch {epoch}; start an election in the next epoch",
                         leader.node
                     ),
                 ));

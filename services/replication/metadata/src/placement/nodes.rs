@@ -114,7 +114,8 @@ impl Placement {
                 reject(
                     Code::NoRoom,
                     format!(
-                        "shard {shard} has {}, but without node {node}, {}; add a node first",
+                        "cannot drain node {node}: shard {shard} has {}, but without node {node}, {}; add a \
+                         node first",
                         counted(row.members.len(), "replica"),
                         there_are(other_active_count, "active node")
                     ),

@@ -61,7 +61,8 @@ impl Placement {
             if row.learner != Some(*added) && !is_revert {
                 return Err(reject(
                     Code::BadSet,
-                    format!("node {added} is not the learner of shard {shard}; add it as the learner first"),
+                    format!("cannot make node {added} a replica of shard {shard}: the node must first copy the \
+                     shard's data as a learner (a non-voting replica); add it as the learner first"),
                 ));
             }
             if is_revert {

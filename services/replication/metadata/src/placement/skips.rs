@@ -58,7 +58,7 @@ impl TryFrom<v1::PlacementSkip> for SkippedTransaction {
     type Error = PlacementError;
 
     fn try_from(wire: v1::PlacementSkip) -> Result<Self, PlacementError> {
-        let lane = wire.lane.ok_or_else(|| malformed("a skipped transaction has no lane"))?;
+        let lane = wire.lane.ok_or_else(|| malformed("the record of a skipped transaction is invalid: it does not specify the transaction's lane"))?;
         Ok(Self {
             lane: Lane::try_from(&lane).map_err(|error| malformed(error.to_string()))?,
             producer: ProducerId(wire.producer_id),

@@ -124,7 +124,7 @@ impl Anchor {
             if state.generation % 2 != slot as u64 {
                 return Err(StoreError::damaged(
                     path,
-                    format!("the record in slot {slot} belongs in the other slot"),
+                    format!("copy {slot} of the Raft state is stored at the wrong position in the file"),
                 ));
             }
         }
@@ -133,7 +133,8 @@ impl Anchor {
             return Err(StoreError::damaged(
                 path,
                 format!(
-                    "a write was lost (the file contains writes {} and {}, which are not consecutive)",
+                    "a write was lost (the file should contain two consecutive versions of the Raft \
+                     state, but contains versions {} and {})",
                     even_slot.generation, odd_slot.generation
                 ),
             ));
@@ -193,7 +194,7 @@ fn encode_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
     if SLOT_HEADER_BYTES + body.len() > SECTOR_BYTES {
         return Err(StoreError::Io {
             path: path.to_owned(),
-            source: std::io::Error::other("the Raft state is larger than one disk sector"),
+            source: std::io::Error::other("internal error: the Raft state does not fit in one disk sector"),
         });
     }
     let mut slot = vec![0; SLOT_BYTES];
@@ -229,7 +230,7 @@ fn decode_slot(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
     }
     let body = slot
         .get(SLOT_HEADER_BYTES..SLOT_HEADER_BYTES + read_u32(12) as usize)
-        .ok_or_else(|| damaged("a slot has an invalid length"))?;
+        .ok_or_else(|| damaged("a stored copy of the Raft state has an invalid length"))?;
     RaftAnchor::decode(body).map_err(|error| damaged(&error.to_string()))
 }
 

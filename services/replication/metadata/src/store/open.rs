@@ -229,7 +229,8 @@ fn replay_log<M: StateMachine>(
     };
     if last_purged_id > snapshot_id {
         return Err(damaged(format!(
-            "the log starts after entry {last_purged_id:?}, but the snapshot ends at entry {snapshot_id:?}"
+            "Raft log entries are missing: the log starts after entry {last_purged_id:?}, but the \
+             snapshot ends earlier, at entry {snapshot_id:?}"
         )));
     }
 

@@ -123,7 +123,7 @@ pub(super) fn read_snapshot_file(dir: &Path, id: &LogId) -> Result<Snapshot, Sto
         .ok_or_else(|| damaged("it has no metadata"))
         .and_then(|meta| snapshot_meta_from_wire(meta).map_err(|error| damaged(error.0)))?;
     if meta.last_log_id.as_ref() != Some(id) {
-        return Err(damaged("it has an unexpected log id"));
+        return Err(damaged("the snapshot does not end at the expected Raft log entry"));
     }
     Ok(Snapshot { meta, snapshot: file.state })
 }

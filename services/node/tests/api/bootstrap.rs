@@ -187,7 +187,7 @@ async fn second_bootstrap_rejects_old_clients_and_stops_on_contact() {
 
     added_node.start();
     let error = wiped_founder.wait_for_exit().await.unwrap_err().to_string();
-    assert!(error.contains("split brain: node 2 belongs to an earlier cluster"), "{error}");
+    assert!(error.contains("same UUID as the original cluster, which node 2 belongs to"), "{error}");
     added_node.stop().await;
     wiped_founder.start();
     assert!(matches!(

@@ -52,7 +52,7 @@ impl v1::region_service_server::RegionService for RegionServer {
     ) -> Result<Response<Self::SpeakStream>, Status> {
         let (_, extensions, mut messages) = request.into_parts();
         let Some(Word::Hello(hello)) = messages.message().await?.and_then(|payload| payload.word) else {
-            return Err(ApiError::new(Reason::InvalidArgument, "the first message is not a Hello").into());
+            return Err(ApiError::new(Reason::InvalidArgument, "the first message on a connection between nodes must be a Hello message").into());
         };
         let node = self.0.validate_region_peer(&hello, &extensions)?;
         if self.0.0.shard_host.get().is_none() {
@@ -232,7 +232,7 @@ fn decode_publish(publish: v1::ForwardPublish) -> Result<Publish, ()> {
 
 fn record_durable_mark(region: &Region, durable: v1::RegionDurable) -> Result<(), DecodeError> {
     let name = RegionName::new(durable.region).map_err(|error| DecodeError(error.to_string()))?;
-    let mark = durable.mark.ok_or_else(|| DecodeError("the peer message has no replication position".to_owned()))?;
+    let mark = durable.mark.ok_or_else(|| DecodeError("another node sent a replication progress report without a position".to_owned()))?;
     let shard = convert::shard_from_wire(mark.shard.as_ref())?;
     let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
     let totals = ShardTotals { events: mark.events, bytes: mark.bytes };

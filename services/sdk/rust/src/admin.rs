@@ -548,7 +548,8 @@ impl Admin {
         };
         match self.call_cluster(call).await {
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => {
-                let message = "this node cannot skip transactions: upgrade the nodes of its region";
+                let message = "cannot skip transactions: this node runs an older release; upgrade all nodes in the \
+                 node's region";
                 Err(ApiError::new(Reason::VersionUnsupported, message).into())
             }
             response => Ok(response?.value),

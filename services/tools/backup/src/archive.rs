@@ -302,7 +302,7 @@ fn parse_checked_pack(
     }
     if pack.index.after != previous_hash {
         return Err(
-            "events are missing between this backup file and the previous one".to_owned()
+            "the backup is damaged: events are missing between this backup file and the previous file".to_owned()
         );
     }
     Ok(pack)

@@ -33,9 +33,9 @@ const STALLED_TRANSACTION_REASON: &str = "the events are blocked by a transactio
 const OPEN_TRANSACTION_REASON: &str =
     "the events are blocked by an open transaction; back up again once it has ended";
 /// The omission message for a gap in an earlier backup that cannot be filled without losing other events.
-const UNFILLED_GAP_REASON: &str = "some events that an earlier backup missed are now available, but an incremental backup cannot add them \
- without losing events that the cluster has since deleted. Run `meridian backup create --full`, and keep \
- the earlier backups";
+const UNFILLED_GAP_REASON: &str = "this backup is incomplete: an earlier backup missed some events, and only a full backup can add them. \
+ Run `meridian backup create --full`. Keep the earlier backups, because they contain events that the \
+ cluster no longer stores";
 const UNCHECKED_GAP_REASON: &str =
     "cannot check whether the events missing from an earlier backup are now available; run the command again";
 

@@ -134,7 +134,7 @@ impl GroupRestore<'_> {
                 _ if is_global => self.restore(self.client, group, progress, &offsets).await,
                 (Some(client), None) => self.restore(client, group, progress, &offsets).await,
                 (Some(_), Some(reason)) => Err(BackupError::Input(reason.clone())),
-                (None, _) => Err(BackupError::Input("the cluster has no nodes in that region".to_owned())),
+                (None, _) => Err(BackupError::Input("the cluster has no nodes in the group's region".to_owned())),
             };
             match result {
                 Ok(None) => {}

@@ -41,7 +41,7 @@ impl<'a> MergedBatches<'a> {
         while self.lanes.needs_input() {
             let Some(pack) = self.packs.next().await else {
                 return Err(BackupError::Damaged(
-                    "the stream's backup files contain fewer events than the backup lists".into(),
+                    "the backup is damaged: the stream's backup files contain fewer events than expected".into(),
                 ));
             };
             for batch in pack?.map_err(BackupError::Damaged)?.batches() {

@@ -293,7 +293,8 @@ fn next_batch(
             Ok(batch)
         }
         None => Err(format!(
-            "offset {base_offset} of partition {} does not match the backup file's index",
+            "the backup file is damaged: the batch at offset {base_offset} of partition {} does not \
+             match the file's index",
             segment.lane.partition
         )),
     }

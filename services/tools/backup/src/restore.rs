@@ -123,7 +123,8 @@ impl StreamState {
         match (self, missing_pack) {
             // The deletion was probably intended, and the stream's readers do not expect old events.
             (Self::New | Self::Empty | Self::Partial(_), _) if is_emptied => Self::Conflict(
-                "the stream's events were deleted by retention or a trim; to restore them, pass --stream NAME"
+                "retention or a trim deleted this stream's events from the cluster; to restore the \
+                 events anyway, select the stream with --stream NAME"
                     .to_owned(),
             ),
             (Self::New | Self::Empty | Self::Partial(_), Some(missing_pack)) => Self::Damaged(missing_pack),

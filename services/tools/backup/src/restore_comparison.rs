@@ -176,8 +176,8 @@ impl RestoreTarget<'_> {
                 Some([older_events, ..]) => {
                     let (name, events) = (&region.name, older_events.events);
                     return Ok(Some(format!(
-                        "region {name} still stores {events} events of the stream that were deleted in \
-                         this region"
+                        "{events} events of the stream were deleted in this region, but region {name} \
+                         still stores them"
                     )));
                 }
                 Some([]) => {}

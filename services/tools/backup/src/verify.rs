@@ -107,7 +107,7 @@ pub async fn verify(
         }
         if findings.is_empty() && positions != entry.positions() {
             findings
-                .push("the stream's backup files do not contain the events that the backup lists".to_owned());
+                .push("the backup is damaged: the stream's backup files do not contain the expected events".to_owned());
         }
         report.is_damaged |= !findings.is_empty();
         if let (Some(cluster), Some(matched_events)) = (&cluster, &mut report.matched_events) {

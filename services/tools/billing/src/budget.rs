@@ -169,8 +169,8 @@ pub async fn run(command: Command) -> Outcome {
                 && matches_no_tenant(&budget.labels, &organisation)
             {
                 let warning = format!(
-                    "the budget tracks no cost, because no tenant of organisation {} has the labels {}; \
-                     run `meridian organisation describe` to see the existing labels",
+                    "this budget matches no tenant, so it tracks no cost: no tenant of organisation {} \
+                     has the labels {}. Run `meridian organisation describe` to see the existing labels",
                     organisation.name,
                     text::format_labels(&budget.labels)
                 );

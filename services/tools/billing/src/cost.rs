@@ -86,7 +86,7 @@ fn cost_notes(dimension: &str, cost: &v1::GetCostResponse) -> Vec<String> {
                  egress and requests"
             }
             "tenant" | "stream" | "region" | "meter" | "day" => {
-                "minimums, commitments and credits cannot be split this way"
+                "the cost consists of minimums, commitments or credits, which do not support this grouping"
             }
             _ if cost.sealed => "a sealed invoice keeps the labels from the time it was sealed",
             _ => "run `meridian organisation describe` to see the existing labels",

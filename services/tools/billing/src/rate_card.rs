@@ -144,7 +144,7 @@ fn read_card(file: &Path) -> Result<(String, Card), Failure> {
 fn read_text(file: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     if file.take(MAX_CARD_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_CARD_FILE_BYTES {
-        return Err(io::Error::other("the file is too long for a rate card"));
+        return Err(io::Error::other("the rate card file is too large: the maximum size is 1 MiB"));
     }
     meridian_files::decode_text(&bytes)
 }

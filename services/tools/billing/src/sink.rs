@@ -97,7 +97,8 @@ fn log_sink_event(sink: &str, event: SinkEvent) {
         SinkEvent::Recovered => "recovered".to_owned(),
         SinkEvent::SetAside { records, first_id, reason } => {
             format!(
-                "{} rejected; the next run will retry. First rejected record: {first_id} ({reason})",
+                "{} rejected by the destination. The next run will send the rejected records again. \
+                 First rejected record: {first_id} ({reason})",
                 human::pluralise(records as u64, "record")
             )
         }

@@ -177,7 +177,7 @@ fn finality_note(usage: &v1::GetUsageResponse) -> String {
     match usage.sealed_through_ms {
         0 => format!(
             "{month}: all figures are provisional and may still increase, because no usage window is \
-             sealed in all regions yet"
+             final (sealed by every region) yet"
         ),
         sealed_ms if usage.month.parse::<Month>().is_ok_and(|month| month.end().0 <= sealed_ms) => {
             format!("{month}: all usage windows are sealed")

@@ -476,8 +476,8 @@ impl Consumer {
                 {
                     // A node of 0.1.0 does not support deleted streams, and serves the current stream of that name.
                     let text = format!(
-                        "requested the deleted stream with id {deleted_stream}, but the node returned \
-                         the stream with id {stream}"
+                        "the consumer requested a deleted stream (id {deleted_stream}), but the node \
+                         returned a different stream (id {stream})"
                     );
                     return Err(ConsumeError::Protocol(text));
                 }

@@ -66,7 +66,7 @@ impl ReadPosition {
     pub(crate) fn on_started(&mut self, stream: StreamId, start: Cursor) -> Result<(), ConsumeError> {
         if start.stream != stream {
             return Err(ConsumeError::Protocol(format!(
-                "the start position is in stream {}, expected stream {stream}",
+                "the node returned a start position for stream id {}, but the consumer reads stream id {stream}",
                 start.stream
             )));
         }
@@ -154,7 +154,7 @@ impl ReadPosition {
     /// at a time or at the end.
     fn next_offset(&self, lane: Lane, server_start: Offset) -> Result<Offset, ConsumeError> {
         let Some(cursor) = &self.cursor else {
-            return Err(ConsumeError::Protocol("the first message has no start position".into()));
+            return Err(ConsumeError::Protocol("the node did not send the subscription's start position first".into()));
         };
         if cursor.stream != lane.stream {
             return Err(ConsumeError::Protocol(format!(

@@ -365,7 +365,7 @@ impl QueueRpc {
 fn decode_leased_event(wire_event: v1::LeasedEvent) -> Result<LeasedEvent<EventAttempt>, SdkError> {
     let lane = wire_event.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
     let (Some(lane), Some(event)) = (lane, wire_event.event) else {
-        return Err(SdkError::Protocol("a lease has no event or no lane".to_owned()));
+        return Err(SdkError::Protocol("the node sent a work queue delivery without the event or without the event's lane".to_owned()));
     };
     let headers = event.headers.into_iter().map(|header| Header { key: header.key, value: header.value });
     let event = ConsumedEvent {

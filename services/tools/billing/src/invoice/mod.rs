@@ -245,8 +245,8 @@ async fn credit(
         eprintln!("{} already exists", page::title(&credit_note));
     } else if line != 0 && is_remainder {
         eprintln!(
-            "credited the remaining amount of line {line}. Earlier credit notes are deducted, and the \
-             credit cannot exceed the amount left on the invoice"
+            "credited the part of invoice line {line} that had not been credited yet, up to the \
+             invoice's remaining amount"
         );
     }
     if json {

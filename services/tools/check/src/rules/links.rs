@@ -34,7 +34,7 @@ fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
         State::Faulted => {
             let reason =
                 status.faults.first().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
-            new_finding(Verdict::Problem, format!("mirroring from {origin} has stopped with a fault{reason}"))
+            new_finding(Verdict::Problem, format!("mirroring from region {origin} has stopped because of an error{reason}"))
                 .with_advice(
                     "Preserve the data in both regions; do not delete anything",
                     "docs/operate/failures.md#a-mirror-diverges-from-its-origin",

@@ -49,7 +49,8 @@ impl<W: Waiters> Core<W> {
             return self.fail_all(
                 now,
                 PublishError::Protocol(format!(
-                    "{error} (the new stream's id or partition count is missing)"
+                    "the stream was deleted and created again, but the node did not report the new \
+                     stream's id or partition count ({error})"
                 )),
             );
         };

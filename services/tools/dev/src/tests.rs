@@ -421,7 +421,7 @@ async fn starts_requested_nodes_per_region() {
             .await
             .unwrap_err()
             .to_string();
-    assert!(mismatch_error.contains("has 3 in region us, not 1"), "{mismatch_error}");
+    assert!(mismatch_error.contains("node count is 3 in region us, not 1"), "{mismatch_error}");
     let (local_cluster, _events) = start_cluster(dev_options(), in_process_launcher()).await.unwrap();
     assert_eq!(local_cluster.plan(), &plan, "the existing plan is reused");
     local_cluster.stop().await;

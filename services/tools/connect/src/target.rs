@@ -5,7 +5,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use meridian_sdk::settings::cluster_file::RegionEntry;
-use meridian_sdk::settings::{Destination, Resolved, env_var};
+use meridian_sdk::settings::{Destination, ResolvedSettings, env_var};
 use meridian_sdk::v1::GetTopologyResponse;
 use meridian_sdk::{Admin, Client, ClientOptions, ContextName, Settings, SettingsError};
 use meridian_terminal::exit::{Failure, set_auth_advice};
@@ -54,7 +54,7 @@ impl ClusterTarget {
     /// Returns a client for the nodes that the user specified, or for `fallback_endpoints` if there are none.
     pub fn client(&self, fallback_endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
-        if target.resolve_settings()?.whom == Destination::Unspecified {
+        if target.resolve_settings()?.destination == Destination::Unspecified {
             target.options.endpoint = fallback_endpoints;
         }
         target.any_region_client(retry_for)
@@ -95,7 +95,7 @@ impl ClusterTarget {
         retry_for: Duration,
     ) -> Result<Client, Failure> {
         let settings = self.target().in_tenant(TenantName::default()).resolve_settings()?;
-        let endpoints = match &settings.whom {
+        let endpoints = match &settings.destination {
             Destination::Cluster(file) => file.region(name).ok().map(|region| region.endpoints()),
             _ => None,
         };
@@ -149,29 +149,29 @@ pub struct ResolvedNode {
 
 impl Target {
     /// Extracts the connection options from an incomplete command line, for shell completion.
-    pub fn from_partial_args(words: &[String]) -> Self {
+    pub fn from_partial_args(command_words: &[String]) -> Self {
         // Suppress the warning about an unencrypted API key during shell completion.
         UNENCRYPTED_KEY_WARNING.call_once(|| {});
-        let option_value = |option: &str| {
-            let index = words.iter().rposition(|word| {
+        let find_option_value = |option: &str| {
+            let option_index = command_words.iter().rposition(|word| {
                 word.strip_prefix(option).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
             })?;
-            let value = words[index].split_once('=').map(|(_, value)| value.to_owned());
-            value.or_else(|| words.get(index + 1).cloned()).filter(|value| !value.is_empty())
+            let inline_value = command_words[option_index].split_once('=').map(|(_, inline_value)| inline_value.to_owned());
+            inline_value.or_else(|| command_words.get(option_index + 1).cloned()).filter(|inline_value| !inline_value.is_empty())
         };
-        let path_option = |option| option_value(option).map(PathBuf::from);
-        let endpoint = option_value("--endpoint").map(|list| list.split(',').map(str::to_owned).collect());
+        let find_path_option = |option| find_option_value(option).map(PathBuf::from);
+        let endpoint = find_option_value("--endpoint").map(|list| list.split(',').map(str::to_owned).collect());
         let options = ConnectionOptions {
-            cluster: path_option("--cluster"),
+            cluster: find_path_option("--cluster"),
             region: None,
             endpoint: endpoint.unwrap_or_default(),
-            context: option_value("--context").and_then(|name| name.parse().ok()),
-            tenant: option_value("--tenant").and_then(|name| TenantName::new(name).ok()),
+            context: find_option_value("--context").and_then(|name| name.parse().ok()),
+            tenant: find_option_value("--tenant").and_then(|name| TenantName::new(name).ok()),
             credentials: CredentialArgs {
-                tls_ca: path_option("--tls-ca"),
-                tls_cert: path_option("--tls-cert"),
-                tls_key: path_option("--tls-key"),
-                api_key_file: path_option("--api-key-file"),
+                tls_ca: find_path_option("--tls-ca"),
+                tls_cert: find_path_option("--tls-cert"),
+                tls_key: find_path_option("--tls-key"),
+                api_key_file: find_path_option("--api-key-file"),
             },
         };
         Self { options }
@@ -190,7 +190,7 @@ impl Target {
         }
     }
 
-    fn resolve_settings(&self) -> Result<Resolved, Failure> {
+    fn resolve_settings(&self) -> Result<ResolvedSettings, Failure> {
         Ok(Settings::from(self.options.clone()).resolve()?)
     }
 
@@ -207,14 +207,14 @@ impl Target {
 
     /// Returns whether a `cluster.json` lists every region's endpoints, so that each can be queried directly.
     pub fn has_cluster_file(&self) -> Result<bool, Failure> {
-        Ok(matches!(self.resolve_settings()?.whom, Destination::Cluster(_)))
+        Ok(matches!(self.resolve_settings()?.destination, Destination::Cluster(_)))
     }
 
     /// Returns a client for the selected region, or for the nodes of all regions if none is selected. Use it for data
     /// that is the same in every region.
     pub fn any_region_client(&self, retry_for: Duration) -> Result<Client, Failure> {
         let settings = self.resolve_settings()?;
-        match &settings.whom {
+        match &settings.destination {
             Destination::Cluster(file) if settings.region.is_none() => {
                 let endpoints = file.regions.iter().flat_map(|region| region.endpoints()).collect();
                 client(&settings, endpoints, retry_for)
@@ -227,7 +227,7 @@ impl Target {
     /// client per region.
     pub async fn selected_region_clients(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
         let settings = self.resolve_settings()?;
-        match &settings.whom {
+        match &settings.destination {
             Destination::Cluster(_) if settings.region.is_none() => self.all_region_clients(retry_for).await,
             _ => {
                 let admin = self.region_client(retry_for)?.admin();
@@ -239,7 +239,7 @@ impl Target {
 
     /// Returns the display names of the nodes in `topology`.
     pub fn node_names(&self, topology: &GetTopologyResponse) -> Result<NodeNames, Failure> {
-        let destination = self.resolve_settings()?.whom;
+        let destination = self.resolve_settings()?.destination;
         let file = if let Destination::Cluster(file) = &destination { Some(file) } else { None };
         Ok(NodeNames::new(file, &topology.nodes))
     }
@@ -257,10 +257,10 @@ impl Target {
             }
         }
         let settings = self.resolve_settings()?;
-        if matches!(settings.whom, Destination::Cluster(_)) && settings.region.is_none() {
+        if matches!(settings.destination, Destination::Cluster(_)) && settings.region.is_none() {
             return Err(Failure::input(format!(
-                "node {id} does not exist in this cluster; available nodes: {} (for a removed node, \
-                 specify --region)",
+                "node {id} does not exist in this cluster; available nodes: {}. If the node was removed, \
+                 specify its region with --region",
                 names.all_labels()
             )));
         }
@@ -272,7 +272,7 @@ impl Target {
     /// Returns a client for every region: directly with a cluster file, or else routed through the given endpoint.
     pub async fn all_region_clients(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
         let settings = self.resolve_settings()?;
-        let file = match &settings.whom {
+        let file = match &settings.destination {
             Destination::Unspecified => return Err(SettingsError::NoCluster.into()),
             Destination::Cluster(file) => file,
             Destination::Nodes(nodes) => {
@@ -291,7 +291,7 @@ impl Target {
     /// Returns one client per node, grouped by region.
     pub async fn node_clients(&self, retry_for: Duration) -> Result<Vec<(String, Vec<Admin>)>, Failure> {
         let settings = self.resolve_settings()?;
-        let file = match &settings.whom {
+        let file = match &settings.destination {
             Destination::Unspecified => return Err(SettingsError::NoCluster.into()),
             Destination::Cluster(file) => file,
             Destination::Nodes(nodes) => {
@@ -334,20 +334,20 @@ async fn discover_regions(client: Client) -> Result<(Admin, Vec<(String, Vec<Nod
     }
 }
 
-fn client(settings: &Resolved, endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
+fn client(settings: &ResolvedSettings, endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
     connect(settings, endpoints, ClientOptions { retry_for, ..ClientOptions::default() })
 }
 
 /// Creates a client that prints a notice on stderr when its nodes stop responding, so that users notice a wrong address
 /// promptly. The client keeps retrying, so that scripts survive a node restart.
-fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
-    if let Some(name) = &settings.left_out {
+fn connect(settings: &ResolvedSettings, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
+    if let Some(name) = &settings.ignored_context {
         set_auth_advice(format!(
             "the credentials and CA of context {name} were not used, because you specified the cluster \
-             directly. If the context is for the same cluster, add --context {name}"
+             directly. To use them with this cluster, add --context {name}"
         ));
     }
-    let retry_for = human::time(options.retry_for);
+    let retry_for = human::format_duration(options.retry_for);
     let client = settings.connect(endpoints, options)?;
     warn_if_key_unencrypted(&client);
     let monitored_client = client.clone();
@@ -365,7 +365,8 @@ fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) 
                     Some(reason) => format!("request not completed yet ({reason})"),
                     None => format!("no response from {} yet ({error})", monitored_client.endpoints()),
                 };
-                // Do not repeat the same notice just because a node served other requests in between.
+                // Print a notice only if it differs from the previous one, even if a node served other requests in
+                // between.
                 if notice != last_notice {
                     eprintln!("meridian: {notice}; retrying for up to {retry_for} in total");
                     last_notice = notice;

@@ -36,8 +36,8 @@ pub enum DevError {
     RegionsMismatch { dir: PathBuf, existing: String, requested: String },
     /// The directory contains a cluster with a different number of nodes.
     #[error(
-        "cannot resize the local cluster in {} with --nodes: it has {existing} in region {region}, not \
-         {requested}. Omit --nodes to resume the cluster, or use another --data directory",
+        "cannot resize the local cluster in {} with --nodes: the node count is {existing} in region \
+         {region}, not {requested}. Omit --nodes to resume the cluster, or use another --data directory",
         dir.display()
     )]
     NodeCountMismatch { dir: PathBuf, region: RegionName, existing: usize, requested: u32 },

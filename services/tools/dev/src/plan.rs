@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_files::{ReadAccess, replace};
+use meridian_files::{ReadAccess, replace_atomically};
 use meridian_node::config::{
     AuthSection, ByteSize, ClusterSection, LimitsSection, ListenSection, MAX_FOUNDERS, NodeConfig, NodeEntry,
     NodeSection, RaftSection, RegionEntry, RuntimeSection, Span, StorageSection, TlsSection, WanTable,
@@ -26,7 +26,7 @@ const DEFAULT_REGIONS: [&str; 3] = ["us", "eu", "ap"];
 /// The contents of `dev.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Plan {
+pub struct ClusterPlan {
     pub cluster: ClusterUuid,
     pub regions: Vec<PlannedRegion>,
     pub nodes: Vec<PlannedNode>,
@@ -42,7 +42,7 @@ pub struct Plan {
 /// A local cluster that is ready to be started.
 pub(super) struct PreparedCluster {
     /// The plan, without removed nodes and with manually added ones.
-    pub plan: Plan,
+    pub plan: ClusterPlan,
     /// One configuration per node of `plan`, in the same order.
     pub configs: Vec<NodeConfig>,
     /// Path of the CA certificate, if a missing CA had to be recreated.
@@ -107,7 +107,7 @@ fn loopback_url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-impl Plan {
+impl ClusterPlan {
     /// Loads or creates the plan, and applies the WAN, TLS and Kafka options. The directory must be locked.
     ///
     /// # Errors
@@ -150,7 +150,7 @@ impl Plan {
         }
         if let Some((i, name)) = names.iter().enumerate().find(|(i, name)| names[..*i].contains(name)) {
             return Err(DevError::InvalidRegions(format!(
-                "{name} is listed twice (again at position {})",
+                "region {name} is listed twice (again at position {})",
                 i + 1
             )));
         }
@@ -204,8 +204,8 @@ impl Plan {
                 // may return them again.
                 let assigned_ports: Vec<u16> =
                     self.nodes.iter().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
-                let count = nodes + assigned_ports.len();
-                let free_ports = ports::reserve_free(count).ok_or(DevError::NoFreePorts(count))?;
+                let ports_to_reserve = nodes + assigned_ports.len();
+                let free_ports = ports::reserve_free(ports_to_reserve).ok_or(DevError::NoFreePorts(ports_to_reserve))?;
                 free_ports.into_iter().filter(|port| !assigned_ports.contains(port)).collect()
             }
         };
@@ -296,7 +296,7 @@ impl Plan {
             }
         }
         let recreated_ca_path =
-            if self.secure { security::provision(cluster_dir, &configs, !self.formatted)? } else { None };
+            if self.secure { security::provision_credentials(cluster_dir, &configs, !self.formatted)? } else { None };
         if !self.formatted {
             self.formatted = true;
             self.save(cluster_dir)?;
@@ -337,8 +337,8 @@ impl Plan {
 
     fn save(&self, cluster_dir: &Path) -> Result<(), DevError> {
         let file = cluster_dir.join(FILE);
-        let text = serde_json::to_vec_pretty(self).map_err(|e| io_error(&file)(e.into()))?;
-        replace(&file, &text, ReadAccess::SystemDefault).map_err(io_error(&file))
+        let json_bytes = serde_json::to_vec_pretty(self).map_err(|e| io_error(&file)(e.into()))?;
+        replace_atomically(&file, &json_bytes, ReadAccess::SystemDefault).map_err(io_error(&file))
     }
 
     /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and Kafka
@@ -354,34 +354,34 @@ impl Plan {
             return Ok(config);
         }
         let mut config = NodeConfig::load(&file)?;
-        let expected = self.build_config(node, &file);
-        // Accept a Kafka listener that only one side has. `node.toml` lacks it if Kafka is being enabled now, and the
-        // plan lacks it if it was added by hand.
-        let kafka =
-            [config.listen.kafka.or(expected.listen.kafka), expected.listen.kafka.or(config.listen.kafka)];
+        let planned_config = self.build_config(node, &file);
+        // Allow the Kafka listener to be missing from either `node.toml` or the plan. `node.toml` lacks the listener
+        // if Kafka is being enabled now, and the plan lacks it if the user added it by hand.
+        let kafka_addresses =
+            [config.listen.kafka.or(planned_config.listen.kafka), planned_config.listen.kafka.or(config.listen.kafka)];
         let [configured_kafka, planned_kafka] =
-            kafka.map(|address| address.map_or_else(String::new, |address| address.to_string()));
-        let fixed_settings = [
-            ("node.id", config.node.id.to_string(), expected.node.id.to_string()),
-            ("cluster.uuid", config.cluster.uuid.to_string(), expected.cluster.uuid.to_string()),
-            ("listen.client", config.listen.client.to_string(), expected.listen.client.to_string()),
-            ("listen.peer", config.listen.peer.to_string(), expected.listen.peer.to_string()),
-            ("listen.admin", config.listen.admin.to_string(), expected.listen.admin.to_string()),
+            kafka_addresses.map(|address| address.map_or_else(String::new, |address| address.to_string()));
+        let immutable_settings = [
+            ("node.id", config.node.id.to_string(), planned_config.node.id.to_string()),
+            ("cluster.uuid", config.cluster.uuid.to_string(), planned_config.cluster.uuid.to_string()),
+            ("listen.client", config.listen.client.to_string(), planned_config.listen.client.to_string()),
+            ("listen.peer", config.listen.peer.to_string(), planned_config.listen.peer.to_string()),
+            ("listen.admin", config.listen.admin.to_string(), planned_config.listen.admin.to_string()),
             ("listen.kafka", configured_kafka, planned_kafka),
         ];
-        if let Some((key, found, expected)) =
-            fixed_settings.into_iter().find(|(_, found, expected)| found != expected)
+        if let Some((key, found, planned_config)) =
+            immutable_settings.into_iter().find(|(_, found, planned_config)| found != planned_config)
         {
-            return Err(DevError::ConfigMismatch { file, key, found, expected });
+            return Err(DevError::ConfigMismatch { file, key, found, expected: planned_config });
         }
         let original_config = config.clone();
-        config.listen.kafka = config.listen.kafka.or(expected.listen.kafka);
+        config.listen.kafka = config.listen.kafka.or(planned_config.listen.kafka);
         if config.wan != self.wan {
             config.wan.clone_from(&self.wan);
             config.raft = config.raft.adjusted_for_rtt(self.wan.max_round_trip());
         }
         if self.secure && config.tls == TlsSection::default() {
-            (config.tls, config.auth, config.cluster) = (expected.tls, expected.auth, expected.cluster);
+            (config.tls, config.auth, config.cluster) = (planned_config.tls, planned_config.auth, planned_config.cluster);
         }
         if config != original_config {
             config.check()?;
@@ -422,8 +422,7 @@ impl Plan {
             cluster: ClusterSection {
                 uuid: self.cluster,
                 allow_founding: true,
-                // Bootstrap without delay: the UUID was generated for this directory, so no existing cluster can have
-                // it.
+                // Bootstrap without delay, because the cluster UUID is new and no existing cluster can have it.
                 founding_delay: Span::millis(0),
                 regions: regions
                     .map(|r| RegionEntry { id: r.id, name: r.name.clone(), shards: r.shards })
@@ -484,15 +483,15 @@ fn write_config(config: &NodeConfig) -> Result<(), DevError> {
         "# A node of a local cluster created by `meridian dev`. To start it manually: meridian serve \
          --config node.toml\n\n{text}"
     );
-    replace(&config.file, text.as_bytes(), ReadAccess::SystemDefault).map_err(io_error(&config.file))
+    replace_atomically(&config.file, text.as_bytes(), ReadAccess::SystemDefault).map_err(io_error(&config.file))
 }
 
 /// Chooses each node's client, peer and admin ports.
 fn choose_ports(base_port: Option<u16>, node_count: usize) -> Result<Vec<[u16; 3]>, DevError> {
     if let Some(base_port) = base_port {
-        let last = u32::from(base_port) + u32::from(ADMIN_PORT_OFFSET) + node_count as u32 - 1;
-        if last > u32::from(u16::MAX) || node_count > usize::from(PEER_PORT_OFFSET) || base_port == 0 {
-            return Err(DevError::BasePortTooHigh { base: base_port, nodes: node_count, last });
+        let highest_port = u32::from(base_port) + u32::from(ADMIN_PORT_OFFSET) + node_count as u32 - 1;
+        if highest_port > u32::from(u16::MAX) || node_count > usize::from(PEER_PORT_OFFSET) || base_port == 0 {
+            return Err(DevError::BasePortTooHigh { base: base_port, nodes: node_count, last: highest_port });
         }
         return Ok((0..node_count as u16)
             .map(|i| [base_port + i, base_port + PEER_PORT_OFFSET + i, base_port + ADMIN_PORT_OFFSET + i])

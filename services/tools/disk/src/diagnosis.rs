@@ -161,8 +161,8 @@ impl Findings {
         if let Err(error) = &data_dir.last_boot {
             self.add_with_advice(Verdict::Refused, error.to_string(), "", LOST_DISK_MANUAL_LINK);
         }
-        if data_dir.usage.free_bytes < MIN_FREE_BYTES {
-            let message = format!("the disk has only {} free", human::bytes(data_dir.usage.free_bytes));
+        if data_dir.disk_usage.free_bytes < MIN_FREE_BYTES {
+            let message = format!("the disk has only {} free", human::bytes(data_dir.disk_usage.free_bytes));
             self.add_with_advice(
                 Verdict::Warning,
                 message,
@@ -193,9 +193,9 @@ impl Findings {
             let advice = "Stop the node and run this check again to see which data is affected";
             self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
-        let files = human::pluralise(sealed_files.files as u64, "file");
-        let checked_summary = format!("{files} ({})", human::bytes(sealed_files.bytes));
-        self.add(Verdict::Ok, format!("checked the completed part of the volume: {checked_summary}"));
+        let file_count_text = human::pluralise(sealed_files.file_count as u64, "file");
+        let checked_summary = format!("{file_count_text} ({})", human::bytes(sealed_files.total_bytes));
+        self.add(Verdict::Ok, format!("checked the volume files that the node has finished writing: {checked_summary}"));
     }
 
     fn into_report(self, data_dir: &DataDirInspector) -> Report {
@@ -234,13 +234,14 @@ impl Findings {
             let advice = if is_read_at_startup {
                 "Replace the disk if this happens again"
             } else {
-                "The damage does not affect startup. The node repairs it when the data is next read"
+                "The damage does not affect startup. The node repairs the damaged data the next time it is read"
             };
             self.add_with_advice(Verdict::Problem, format!("damaged: {damage}"), advice, DAMAGE_MANUAL_LINK);
         }
         for (shard, seq, location) in &volume.contents.corrupt_frames {
             let message = format!(
-                "frame {seq} of shard {} was already corrupt when the node wrote it (file {}, byte {})",
+                "frame {seq} of shard {} is corrupt (file {}, byte {}); the damage occurred before the \
+                 frame was written to disk",
                 names.format_shard(*shard),
                 location.file_number,
                 location.byte_offset
@@ -284,8 +285,8 @@ impl Findings {
             let damaged_ranges =
                 open_plan.damaged_seqs.iter().map(|range| format_range(*range.start(), *range.end()));
             let message = format!("shard {shard} has missing or damaged frames: {}", listed(damaged_ranges));
-            let advice = "The node can start. It does not serve these frames until it has fetched them from \
-                 another replica or region";
+            let advice = "The node can start. It serves the affected data only after fetching an intact copy from \
+             another replica or region";
             self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
         for (shard, open_plan) in named_shards() {
@@ -293,7 +294,8 @@ impl Findings {
                 let reason = open_plan.damage_reason.unwrap_or_default();
                 let message =
                     format!("shard {shard} may be missing frames from {first_missing_seq} onwards: {reason}");
-                let advice = "The node can start. It must check these shards against other replicas before it can lead them";
+                let advice = "The node can start, but cannot become the leader of an affected shard until it has \
+                 compared its data with the other replicas";
                 self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
             }
         }
@@ -302,8 +304,8 @@ impl Findings {
         {
             let message = format!("shard {shard}: {}", open_plan.damage_reason.unwrap_or_default());
             let advice =
-                "The node can start. It checks with the region's placement group before it votes in \
-                 these shards' leader elections";
+                "The node can start. Before it votes in a leader election for an affected shard, it \
+                 checks with the Raft group that manages the region's shard placement";
             self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
     }
@@ -319,21 +321,21 @@ impl Report {
     pub fn render(&self) -> Page {
         let mut page = Page::default();
         // Print advice that applies to several findings only once.
-        let same = |previous: &Finding, next: &Finding| {
+        let same_advice = |previous: &Finding, next: &Finding| {
             (previous.verdict, previous.advice, previous.manual) == (next.verdict, next.advice, next.manual)
         };
-        for same in self.findings.chunk_by(same) {
-            for finding in same.iter().take(MAX_FINDINGS_PER_ADVICE) {
+        for same_advice in self.findings.chunk_by(same_advice) {
+            for finding in same_advice.iter().take(MAX_FINDINGS_PER_ADVICE) {
                 page.line(format_args!("{}{}", verdict_label(finding.verdict), finding.found));
             }
-            if same.len() > MAX_FINDINGS_PER_ADVICE {
+            if same_advice.len() > MAX_FINDINGS_PER_ADVICE {
                 page.line(format_args!(
                     "{:LABEL_WIDTH$}and {} more; use --json to list all",
                     "",
-                    same.len() - MAX_FINDINGS_PER_ADVICE
+                    same_advice.len() - MAX_FINDINGS_PER_ADVICE
                 ));
             }
-            if let Some(Finding { advice, manual: Some(manual), .. }) = same.first() {
+            if let Some(Finding { advice, manual: Some(manual), .. }) = same_advice.first() {
                 let advice =
                     if advice.is_empty() { format!("See {manual}") } else { format!("{advice} ({manual})") };
                 page.line(format_args!("{:LABEL_WIDTH$}{advice}", ""));
@@ -358,15 +360,15 @@ fn describe_missing_files(volume: &StoredVolume, damage: &Damage) -> Option<Stri
     let DamageKind::Rounds { first, last } = damage.kind else { return None };
     let files = volume.contents.missing_files(first, last);
     (!files.is_empty()).then(|| {
-        let rounds = if first == last { "round" } else { "rounds" };
-        format!("missing: {}, with {rounds} {}", format_files(&files), format_range(first, last))
+        let rounds_noun = if first == last { "round" } else { "rounds" };
+        format!("missing: {}, with {rounds_noun} {}", format_files(&files), format_range(first, last))
     })
 }
 
 fn format_files(files: &[RangeInclusive<u64>]) -> String {
-    let is_single = matches!(files, [file_range] if file_range.start() == file_range.end());
-    let numbers = listed(files.iter().map(|file_range| format_range(*file_range.start(), *file_range.end())));
-    format!("{} {numbers} of the volume", if is_single { "file" } else { "files" })
+    let is_single_file = matches!(files, [file_range] if file_range.start() == file_range.end());
+    let file_numbers_text = listed(files.iter().map(|file_range| format_range(*file_range.start(), *file_range.end())));
+    format!("{} {file_numbers_text} of the volume", if is_single_file { "file" } else { "files" })
 }
 
 /// Formats a range as `3 to 7`, or as `3` if it has one element.
@@ -391,7 +393,7 @@ mod tests {
 
     #[test]
     fn manual_links_resolve() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+        let repo_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
         for manual in [
             STARTUP_MANUAL_LINK,
             LOST_DISK_MANUAL_LINK,
@@ -400,9 +402,9 @@ mod tests {
             FORMATS_MANUAL_LINK,
         ] {
             let (file, heading) = manual.split_once('#').unwrap();
-            let text = std::fs::read_to_string(root.join(file)).unwrap();
-            let anchor = |line: &str| line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-            let has_heading = text.lines().any(|line| line.starts_with('#') && anchor(line) == heading);
+            let manual_text = std::fs::read_to_string(repo_root.join(file)).unwrap();
+            let heading_to_anchor = |line: &str| line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+            let has_heading = manual_text.lines().any(|line| line.starts_with('#') && heading_to_anchor(line) == heading);
             assert!(has_heading, "{manual}");
         }
     }

@@ -9,12 +9,12 @@ use meridian_batch::group_ids;
 use meridian_sdk::{GroupScope, Reason, StartFrom, v1};
 use meridian_types::{Cursor, Lane, Offset, Partition, StreamName};
 
-use crate::error::{ImportError, none_if};
+use crate::error::{ImportError, none_if_not_found};
 use crate::journal_entry::{GroupRecord, JournalRecord};
-use crate::kafka::{CommittedOffset, Group, TopicPartition};
+use crate::kafka::{CommittedOffset, KafkaGroup, TopicPartition};
 use crate::offset_map::KafkaOffset;
 use crate::partition::{ImportContext, PartitionCopier};
-use crate::selection::Selection;
+use crate::selection::ImportSelection;
 
 /// Minimum time between position updates of a group that still has members in Kafka. Updates are throttled because such
 /// a group cannot switch yet, and each update writes two journal entries.
@@ -24,7 +24,7 @@ const POSITION_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupStatus {
     /// The group's id in Kafka.
-    pub group: String,
+    pub kafka_group_id: String,
     /// Whether the group can switch to Meridian.
     pub state: GroupState,
     /// Whether the group has members in Kafka.
@@ -33,7 +33,7 @@ pub struct GroupStatus {
 
 impl GroupStatus {
     /// Returns whether the group is known to still need the topics in Kafka.
-    pub(crate) fn blocks_publishers(&self) -> bool {
+    pub(crate) fn blocks_publisher_switch(&self) -> bool {
         self.state == GroupState::AwaitingCopy || (self.has_members && self.state != GroupState::Unknown)
     }
 }
@@ -60,7 +60,7 @@ pub enum GroupState {
 }
 
 /// A group's offset and commit metadata in each lane of a stream.
-type Positions = BTreeMap<Lane, (Offset, String)>;
+type GroupPositions = BTreeMap<Lane, (Offset, String)>;
 /// A stream name and a group name.
 type GroupKey = (String, String);
 /// The earliest retained offset of each lane of a stream.
@@ -70,10 +70,10 @@ type LaneStarts = HashMap<Lane, Offset>;
 #[derive(Default)]
 pub(crate) struct GroupSync {
     /// The positions last set for each group, and when.
-    last_set_positions: HashMap<GroupKey, (Instant, Positions)>,
-    /// Groups that were seen with members on Meridian. The import no longer sets their positions, even while those
-    /// members restart.
-    groups_with_local_members: HashSet<GroupKey>,
+    last_set_positions: HashMap<GroupKey, (Instant, GroupPositions)>,
+    /// Groups that have had members on Meridian. The import stops setting their positions, even if they are briefly
+    /// empty during a restart.
+    groups_with_meridian_members: HashSet<GroupKey>,
     /// Groups that the journal records as switched to Meridian.
     switched_groups: HashSet<GroupKey>,
     /// The cached earliest retained offsets of each stream, and when they were fetched.
@@ -87,8 +87,8 @@ impl GroupSync {
     pub async fn sync_positions(
         &mut self,
         context: &ImportContext,
-        selection: &Selection,
-        groups: Vec<Group>,
+        selection: &ImportSelection,
+        groups: Vec<KafkaGroup>,
         copiers: &HashMap<&TopicPartition, (&Arc<PartitionCopier>, KafkaOffset)>,
     ) -> Result<Vec<GroupStatus>, ImportError> {
         let listed_groups = context.client.admin().list_groups(None).await?.into_iter();
@@ -97,30 +97,30 @@ impl GroupSync {
         });
         let meridian_groups: HashMap<GroupKey, (u32, bool)> = listed_groups.collect();
         // A group that was deleted on Meridian is imported again.
-        self.last_set_positions.retain(|key, _| meridian_groups.contains_key(key));
-        self.groups_with_local_members.retain(|key| meridian_groups.contains_key(key));
-        self.switched_groups.retain(|key| meridian_groups.contains_key(key));
-        self.groups_with_local_members.extend(
-            meridian_groups.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()),
+        self.last_set_positions.retain(|group_key, _| meridian_groups.contains_key(group_key));
+        self.groups_with_meridian_members.retain(|group_key| meridian_groups.contains_key(group_key));
+        self.switched_groups.retain(|group_key| meridian_groups.contains_key(group_key));
+        self.groups_with_meridian_members.extend(
+            meridian_groups.iter().filter(|(_, (members, _))| *members > 0).map(|(group_key, _)| group_key.clone()),
         );
 
-        // Evict expired lane starts, and those of streams that other clients also publish to. In such a stream a
-        // group's imported position stops advancing, so retention can overtake it.
-        let mixed_streams =
+        // Evict cached lane starts that have expired, or whose stream has other publishers. In a stream with other
+        // publishers, a group's imported position stops advancing, so retention can overtake it.
+        let streams_with_other_publishers =
             copiers.values().filter(|(copier, _)| copier.state().tail.first_mixed_offset.is_some());
-        let mixed_streams: HashSet<&str> = mixed_streams.map(|(copier, _)| copier.stream.as_str()).collect();
+        let streams_with_other_publishers: HashSet<&str> = streams_with_other_publishers.map(|(copier, _)| copier.stream.as_str()).collect();
         self.lane_starts_cache.retain(|stream, (fetched_at, _)| {
-            fetched_at.elapsed() < POSITION_SYNC_INTERVAL && !mixed_streams.contains(stream.as_str())
+            fetched_at.elapsed() < POSITION_SYNC_INTERVAL && !streams_with_other_publishers.contains(stream.as_str())
         });
 
         let kafka_group_ids: HashSet<String> = groups.iter().map(|group| group.name.clone()).collect();
         let mut statuses = Vec::new();
-        for Group { name, has_members, positions, .. } in groups {
+        for KafkaGroup { name, has_members, positions, .. } in groups {
             if has_members && positions.is_empty() {
-                statuses.push(GroupStatus { group: name, state: GroupState::Unknown, has_members });
+                statuses.push(GroupStatus { kafka_group_id: name, state: GroupState::Unknown, has_members });
                 continue;
             }
-            let (mut positions_by_stream, mut is_awaiting_copy) = (BTreeMap::<&str, Positions>::new(), false);
+            let (mut positions_by_stream, mut is_awaiting_copy) = (BTreeMap::<&str, GroupPositions>::new(), false);
             for (partition_id, CommittedOffset { next_offset, metadata }) in positions {
                 let Some((copier, end)) = copiers.get(&partition_id) else { continue };
                 is_awaiting_copy |= copier.state().next_kafka_offset < next_offset.min(*end);
@@ -132,27 +132,28 @@ impl GroupSync {
             if positions_by_stream.is_empty() {
                 continue;
             }
-            let Some(local_name) = local_group_name(&name, &kafka_group_ids) else {
-                statuses.push(GroupStatus { group: name, state: GroupState::BadName, has_members });
+            let Some(local_name) = meridian_group_name(&name, &kafka_group_ids) else {
+                statuses.push(GroupStatus { kafka_group_id: name, state: GroupState::BadName, has_members });
                 continue;
             };
             let (mut has_moved, mut is_queue) = (false, false);
             for (stream, mut desired_positions) in positions_by_stream {
-                let key = (stream.to_owned(), local_name.to_string());
-                if meridian_groups.get(&key).is_some_and(|(_, is_queue)| *is_queue) {
+                let group_key = (stream.to_owned(), local_name.to_string());
+                if meridian_groups.get(&group_key).is_some_and(|(_, is_queue)| *is_queue) {
                     is_queue = true;
                     continue;
                 }
-                let is_behind = !self.switched_groups.contains(&key)
+                let is_behind_retention = !self.switched_groups.contains(&group_key)
                     && clamp_to_retained(&mut desired_positions, self.lane_starts(context, stream).await?);
-                let scope = selection.is_global(&name).then_some(GroupScope::Global);
-                if !self.set_positions(context, key.clone(), scope, desired_positions, has_members).await? {
+                let scope = selection.is_global_group(&name).then_some(GroupScope::Global);
+                if !self.set_positions(context, group_key.clone(), scope, desired_positions, has_members).await? {
                     has_moved = true;
-                } else if is_behind && self.warned_lagging_groups.insert(key) {
+                } else if is_behind_retention && self.warned_lagging_groups.insert(group_key) {
                     context.warn(format!(
                         "group {name} resumes at the earliest retained event of stream {stream}, because \
-                         some of its unread events were already deleted. Set auto.offset.reset=earliest \
-                         on its consumers, in case more events are deleted before they start"
+                         some events were deleted before the group read them. Set \
+                         auto.offset.reset=earliest on the group's consumers, in case their committed \
+                         offsets go out of range before they start"
                     ));
                 }
             }
@@ -164,7 +165,7 @@ impl GroupSync {
                 (false, false) if is_awaiting_copy => GroupState::AwaitingCopy,
                 (false, false) => GroupState::Ready,
             };
-            statuses.push(GroupStatus { group: name, state, has_members });
+            statuses.push(GroupStatus { kafka_group_id: name, state, has_members });
         }
         Ok(statuses)
     }
@@ -176,10 +177,10 @@ impl GroupSync {
     ) -> Result<&LaneStarts, ImportError> {
         if !self.lane_starts_cache.contains_key(stream) {
             let retained_lanes = context.client.admin().retention(stream, None).await?.lanes;
-            let starts = retained_lanes
+            let lane_start_offsets = retained_lanes
                 .iter()
                 .filter_map(|item| Some((Lane::try_from(item.lane.as_ref()?).ok()?, Offset(item.first))));
-            self.lane_starts_cache.insert(stream.to_owned(), (Instant::now(), starts.collect()));
+            self.lane_starts_cache.insert(stream.to_owned(), (Instant::now(), lane_start_offsets.collect()));
         }
         Ok(&self.lane_starts_cache[stream].1)
     }
@@ -188,27 +189,27 @@ impl GroupSync {
     async fn set_positions(
         &mut self,
         context: &ImportContext,
-        key: GroupKey,
+        group_key: GroupKey,
         scope: Option<GroupScope>,
-        desired_positions: Positions,
+        desired_positions: GroupPositions,
         can_defer: bool,
     ) -> Result<bool, ImportError> {
         let (admin, journal) = (context.client.admin(), &context.journal);
-        let (stream, group) = (key.0.as_str(), key.1.as_str());
-        if self.switched_groups.contains(&key) {
+        let (stream, group) = (group_key.0.as_str(), group_key.1.as_str());
+        if self.switched_groups.contains(&group_key) {
             return Ok(false);
         }
-        let had_local_members = self.groups_with_local_members.contains(&key);
-        let is_up_to_date = self.last_set_positions.get(&key).is_some_and(|(offsets, last_positions)| {
+        let had_meridian_members = self.groups_with_meridian_members.contains(&group_key);
+        let is_up_to_date = self.last_set_positions.get(&group_key).is_some_and(|(offsets, last_positions)| {
             *last_positions == desired_positions || (can_defer && offsets.elapsed() < POSITION_SYNC_INTERVAL)
         });
         let Some(first_lane) =
-            desired_positions.keys().next().copied().filter(|_| had_local_members || !is_up_to_date)
+            desired_positions.keys().next().copied().filter(|_| had_meridian_members || !is_up_to_date)
         else {
             return Ok(true);
         };
         let (meridian_group, is_new) =
-            match none_if(Reason::GroupNotFound, admin.get_group(stream, group).await)? {
+            match none_if_not_found(Reason::GroupNotFound, admin.get_group(stream, group).await)? {
                 Some(meridian_group) => (meridian_group, false),
                 None => admin.create_group(stream, group, StartFrom::Start, scope).await?,
             };
@@ -217,7 +218,7 @@ impl GroupSync {
             admin.set_group_scope(stream, group, scope).await?;
         }
         let (target, created_ms) = ((stream, first_lane.stream), meridian_group.created_ms);
-        let to_record = |offsets, has_moved| JournalRecord::Group {
+        let to_journal_record = |offsets, has_moved| JournalRecord::Group {
             name: group.to_owned(),
             is: GroupRecord { created_ms, at: offsets, has_moved },
         };
@@ -238,13 +239,13 @@ impl GroupSync {
             committed_offsets.filter(|(lane, _)| desired_positions.contains_key(lane)).collect();
         if had_moved
             || (!is_new
-                && (had_local_members
-                    || has_moved_locally(&committed_offsets, &imported_offsets, &desired_positions)))
+                && (had_meridian_members
+                    || has_moved_on_meridian(&committed_offsets, &imported_offsets, &desired_positions)))
         {
             if !had_moved {
-                journal.append(target, to_record(Vec::new(), true)).await?;
+                journal.append(target, to_journal_record(Vec::new(), true)).await?;
             }
-            self.switched_groups.insert(key);
+            self.switched_groups.insert(group_key);
             return Ok(false);
         }
         // Record both the old and the new positions before changing them, so that the journal matches the group even
@@ -254,29 +255,29 @@ impl GroupSync {
         let mut old_and_new_offsets = offsets.clone();
         old_and_new_offsets
             .extend(committed_offsets.iter().map(|(lane, next_offset)| (lane.partition, *next_offset)));
-        journal.append(target, to_record(old_and_new_offsets, false)).await?;
+        journal.append(target, to_journal_record(old_and_new_offsets, false)).await?;
         let mut cursor = Cursor::start(first_lane.stream);
         desired_positions
             .iter()
             .for_each(|(lane, (next_offset, _))| cursor.set(lane.origin, lane.partition, *next_offset));
-        let notes = desired_positions.iter().filter(|(_, (_, note))| !note.is_empty());
-        let notes =
-            notes.map(|(lane, (_, note))| v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
-        let is_set = admin.set_positions(stream, group, &cursor, notes.collect()).await?;
-        if is_set {
-            journal.append(target, to_record(offsets, false)).await?;
-            self.last_set_positions.insert(key, (Instant::now(), desired_positions));
+        let commit_metadata = desired_positions.iter().filter(|(_, (_, note))| !note.is_empty());
+        let commit_metadata =
+            commit_metadata.map(|(lane, (_, note))| v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
+        let were_positions_set = admin.set_positions(stream, group, &cursor, commit_metadata.collect()).await?;
+        if were_positions_set {
+            journal.append(target, to_journal_record(offsets, false)).await?;
+            self.last_set_positions.insert(group_key, (Instant::now(), desired_positions));
         }
-        Ok(is_set)
+        Ok(were_positions_set)
     }
 }
 
-/// Advances positions to the earliest retained offsets, and returns whether any changed. Without this, Kafka clients
-/// would get an out-of-range error and by default skip to the end, missing unread events.
-fn clamp_to_retained(positions: &mut Positions, starts: &LaneStarts) -> bool {
+/// Moves any position that precedes the earliest retained offset up to that offset, and returns whether any moved.
+/// Otherwise Kafka clients would get an out-of-range error and by default skip to the end, missing unread events.
+fn clamp_to_retained(positions: &mut GroupPositions, lane_start_offsets: &LaneStarts) -> bool {
     let mut was_clamped = false;
     for (lane, (next_offset, _)) in positions {
-        if let Some(start) = starts.get(lane).filter(|start| **start > *next_offset) {
+        if let Some(start) = lane_start_offsets.get(lane).filter(|start| **start > *next_offset) {
             (*next_offset, was_clamped) = (*start, true);
         }
     }
@@ -285,7 +286,7 @@ fn clamp_to_retained(positions: &mut Positions, starts: &LaneStarts) -> bool {
 
 /// Returns a Kafka group's name on Meridian, which the Kafka listener also uses. Returns `None` if the id is too long,
 /// or if its escaped name is in `kafka_group_ids`.
-fn local_group_name(id: &str, kafka_group_ids: &HashSet<String>) -> Option<StreamName> {
+fn meridian_group_name(id: &str, kafka_group_ids: &HashSet<String>) -> Option<StreamName> {
     group_ids::group_name_for(id)
         .ok()
         .filter(|name| name.as_str() == id || !kafka_group_ids.contains(name.as_str()))
@@ -293,10 +294,10 @@ fn local_group_name(id: &str, kafka_group_ids: &HashSet<String>) -> Option<Strea
 
 /// Returns whether something other than an import changed the group's offsets on Meridian, such as a commit or a reset.
 /// In a partition with no imported offset, a change is detected only if the group is further ahead than in Kafka.
-fn has_moved_locally(
+fn has_moved_on_meridian(
     committed_offsets: &[(Lane, Offset)],
     imported_offsets: &[(Partition, Offset)],
-    desired_positions: &Positions,
+    desired_positions: &GroupPositions,
 ) -> bool {
     committed_offsets.iter().any(|(lane, next_offset)| {
         if imported_offsets.iter().any(|(partition, _)| *partition == lane.partition) {
@@ -315,7 +316,7 @@ mod tests {
     fn escapes_invalid_group_id_unless_name_collides() {
         let kafka_group_ids =
             HashSet::from(["billing", "my group", "a b", "_kafka.a_20b"].map(str::to_owned));
-        let local_name = |id: &str| local_group_name(id, &kafka_group_ids).map(|name| name.to_string());
+        let local_name = |id: &str| meridian_group_name(id, &kafka_group_ids).map(|name| name.to_string());
         assert_eq!(local_name("billing").as_deref(), Some("billing"));
         assert_eq!(local_name("my group").as_deref(), Some("_kafka.my_20group"));
         assert_eq!(local_name("_kafka.a_20b").as_deref(), Some("_kafka.a_20b"));
@@ -328,10 +329,10 @@ mod tests {
         let has_moved = |imported_offsets: &[u64], kafka_offset| {
             let imported_offsets: Vec<_> =
                 imported_offsets.iter().map(|next_offset| (lane.partition, Offset(*next_offset))).collect();
-            has_moved_locally(
+            has_moved_on_meridian(
                 &[(lane, Offset(10))],
                 &imported_offsets,
-                &Positions::from([(lane, (Offset(kafka_offset), String::new()))]),
+                &GroupPositions::from([(lane, (Offset(kafka_offset), String::new()))]),
             )
         };
         assert!(!has_moved(&[], 10) && !has_moved(&[], 12));
@@ -344,23 +345,23 @@ mod tests {
     #[test]
     fn clamps_positions_to_retained_events() {
         let lane = |partition| Lane { partition: Partition(partition), ..Lane::default() };
-        let positions_at = |offsets: [u64; 3]| -> Positions {
+        let positions_at = |offsets: [u64; 3]| -> GroupPositions {
             (0..)
                 .zip(offsets)
                 .map(|(item, next_offset)| (lane(item), (Offset(next_offset), "note".to_owned())))
                 .collect()
         };
-        let starts = LaneStarts::from([(lane(0), Offset(7)), (lane(1), Offset(7))]);
+        let lane_start_offsets = LaneStarts::from([(lane(0), Offset(7)), (lane(1), Offset(7))]);
         let mut positions = positions_at([3, 9, 0]);
-        assert!(clamp_to_retained(&mut positions, &starts));
+        assert!(clamp_to_retained(&mut positions, &lane_start_offsets));
         assert_eq!(positions, positions_at([7, 9, 0]));
-        assert!(!clamp_to_retained(&mut positions, &starts));
+        assert!(!clamp_to_retained(&mut positions, &lane_start_offsets));
     }
 
     #[test]
-    fn known_kafka_readers_block_publishers() {
+    fn publishers_cannot_switch_while_groups_read_from_kafka() {
         let blocks_publishers =
-            |state, has_members| GroupStatus { group: String::new(), state, has_members }.blocks_publishers();
+            |state, has_members| GroupStatus { kafka_group_id: String::new(), state, has_members }.blocks_publisher_switch();
         assert!(
             blocks_publishers(GroupState::Queue, true)
                 && blocks_publishers(GroupState::BadName, true)

@@ -13,26 +13,26 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::copier::{PartitionCopiers, copy_from_broker};
-use crate::error::none_if;
+use crate::error::none_if_not_found;
 use crate::groups::{GroupStatus, GroupSync};
 use crate::journal_entry::{JournalRecord, SourceTopic};
 use crate::kafka::{OffsetSpec, Topic, TopicPartition};
 use crate::offset_map::KafkaOffset;
 use crate::partition::{ImportContext, PartitionCopier};
-use crate::plan::{ImportPlan, Planner, StreamState, TopicPlan, topic_partitions};
+use crate::plan::{ImportPlan, Planner, DestinationState, TopicPlan, topic_partitions};
 use crate::readiness::{Phase, PhaseInputs};
 use crate::{ImportError, MAX_CONCURRENT_CALLS};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Idle time after which a partition's count of copied events is written to the journal. It is short enough to precede
-/// retention emptying the partition.
+/// Idle time after which a partition's count of copied events is written to the journal. This must happen before
+/// retention can delete all of the partition's events.
 const CHECKPOINT_IDLE_TIME: Duration = Duration::from_secs(30);
 /// How long a stopping import tries to write each partition's count of copied events to the journal.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The progress of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Progress {
+pub struct ImportProgress {
     /// The migration phase, which says which clients can switch.
     pub phase: Phase,
     /// Whether all events that Kafka had committed at the start, and the group positions, are copied.
@@ -91,7 +91,7 @@ pub struct Import {
     partitions: watch::Sender<PartitionCopiers>,
     broker_tasks: JoinSet<ImportError>,
     brokers_with_tasks: BTreeSet<BrokerId>,
-    /// The last stable offsets in Kafka that the copy must reach next, and when they were observed.
+    /// The next goal for catching up: the last stable offset of each Kafka partition, and when those offsets were read.
     catch_up_target: Option<(Instant, EndOffsets)>,
     /// The time up to which all events committed in Kafka are copied. `None` until the import first catches up.
     caught_up_as_of: Option<Instant>,
@@ -111,7 +111,7 @@ impl Import {
     /// [`ImportError`]. Nothing is changed if any topic has a conflict.
     pub async fn start(ImportPlan { topics, planner, .. }: ImportPlan) -> Result<Self, ImportError> {
         let conflicts = topics.iter().filter_map(|plan| match &plan.state {
-            StreamState::Conflict(reason) => Some(format!("\ntopic {}: {reason}", plan.topic)),
+            DestinationState::Conflict(reason) => Some(format!("\ntopic {}: {reason}", plan.topic)),
             _ => None,
         });
         let conflicts: String = conflicts.collect();
@@ -147,7 +147,7 @@ impl Import {
     ///
     /// # Errors
     /// [`ImportError`] if the import cannot continue.
-    pub async fn next(&mut self) -> Result<Result<Progress, String>, ImportError> {
+    pub async fn next(&mut self) -> Result<Result<ImportProgress, String>, ImportError> {
         tokio::select! {
             biased;
             Some(joined) = self.broker_tasks.join_next() => {
@@ -160,10 +160,10 @@ impl Import {
         let (failing_since, reason) = match result {
             Ok(progress) => {
                 self.last_poll_at = Instant::now();
-                let errors =
+                let oldest_read_error =
                     self.partitions.borrow().iter().filter_map(|copier| copier.state().read_error).min();
                 // Ignore brief errors, such as those from a leader change.
-                match errors.filter(|(failing_since, _)| failing_since.elapsed() > 2 * POLL_INTERVAL) {
+                match oldest_read_error.filter(|(failing_since, _)| failing_since.elapsed() > 2 * POLL_INTERVAL) {
                     Some(failure) => failure,
                     None => return Ok(Ok(progress)),
                 }
@@ -199,7 +199,7 @@ impl Import {
         self.planner.take_warnings()
     }
 
-    async fn poll(&mut self) -> Result<Progress, ImportError> {
+    async fn poll(&mut self) -> Result<ImportProgress, ImportError> {
         let context = Arc::clone(&self.planner.context);
         check_streams_exist(&context, &self.imported_topics).await?;
         let kafka_topics = context.kafka.list_topics().await?;
@@ -223,26 +223,26 @@ impl Import {
         }
         // Update the catch-up target before syncing groups, so that group positions cover all events reported as
         // copied.
-        let has_reached = |target: &EndOffsets| {
+        let is_copied_up_to = |target: &EndOffsets| {
             partitions.iter().all(|copier| {
                 target
                     .get(&copier.topic_partition)
                     .is_some_and(|end| *end <= copier.state().next_kafka_offset)
             })
         };
-        let covers_all = |target: &EndOffsets| {
+        let covers_all_partitions = |target: &EndOffsets| {
             partitions.iter().all(|copier| target.contains_key(&copier.topic_partition))
         };
         match &self.catch_up_target {
-            _ if has_reached(&stable_offsets) => {
+            _ if is_copied_up_to(&stable_offsets) => {
                 (self.caught_up_as_of, self.catch_up_target) =
                     (Some(now), Some((now, stable_offsets.clone())))
             }
-            Some((observed_at, target)) if has_reached(target) => {
+            Some((observed_at, target)) if is_copied_up_to(target) => {
                 (self.caught_up_as_of, self.catch_up_target) =
                     (Some(*observed_at), Some((now, stable_offsets.clone())))
             }
-            Some((_, target)) if covers_all(target) => {}
+            Some((_, target)) if covers_all_partitions(target) => {}
             _ => self.catch_up_target = Some((now, stable_offsets.clone())),
         }
 
@@ -268,19 +268,19 @@ impl Import {
             .iter()
             .map(|(name, imported)| topic_progress(name, imported, &stable_offsets, &end_offsets))
             .collect();
-        let inputs = PhaseInputs {
+        let phase_inputs = PhaseInputs {
             time_lag: self.caught_up_as_of.map(|caught_up_at| now - caught_up_at),
             uncopied_offsets: topics.iter().map(|topic| topic.uncopied_offsets).sum(),
             idle_for: now - self.current_end_offsets.0,
-            has_kafka_readers: groups.iter().any(GroupStatus::blocks_publishers),
+            has_kafka_readers: groups.iter().any(GroupStatus::blocks_publisher_switch),
         };
         let incomplete_topics = self
             .deleted_topics
             .iter()
             .filter(|name| self.imported_topics[*name].uncopied_offsets(&self.last_known_end_offsets) > 0);
         let skipped_topics = self.skipped_topics.iter().chain(incomplete_topics).cloned().collect();
-        Ok(Progress {
-            phase: inputs.phase(),
+        Ok(ImportProgress {
+            phase: phase_inputs.phase(),
             has_caught_up: self.caught_up_as_of.is_some(),
             topics,
             groups,
@@ -333,17 +333,17 @@ impl Import {
         self.skipped_topics.retain(|name| kafka_topics.contains_key(name));
         for (name, topic) in kafka_topics {
             let existing_topic = self.imported_topics.get(name);
-            let is_known =
+            let is_fully_tracked =
                 existing_topic.is_some_and(|imported| imported.partitions.len() >= topic.leaders.len());
-            if is_known || self.skipped_topics.contains(name) || !planner.is_selected(topic) {
+            if is_fully_tracked || self.skipped_topics.contains(name) || !planner.is_selected(topic) {
                 continue;
             }
             let plan = planner.plan_topic(topic, kafka_topics).await?;
             match &plan.state {
-                StreamState::Conflict(reason) if existing_topic.is_some() => {
+                DestinationState::Conflict(reason) if existing_topic.is_some() => {
                     return Err(ImportError::Input(format!("topic {name}: {reason}")));
                 }
-                StreamState::Conflict(reason) => {
+                DestinationState::Conflict(reason) => {
                     planner.context.warn(format!("skipping new topic {name}: {reason}"));
                     self.skipped_topics.insert(name.clone());
                 }
@@ -363,16 +363,16 @@ impl Import {
 }
 
 fn deleted_topic_message(topic: &str, uncopied_count: u64) -> String {
-    let detail = match uncopied_count {
-        0 => "all events that the import had seen were copied and remain in the stream".to_owned(),
+    let uncopied_description = match uncopied_count {
+        0 => "the import had copied the topic up to its last known end offset; the copied events remain in the stream".to_owned(),
         _ => {
             format!(
-                "{uncopied_count} offsets that the import had seen were not copied; the copied events \
-                 remain in the stream"
+                "the topic's last {uncopied_count} known offsets were not copied; earlier events remain \
+                 in the stream"
             )
         }
     };
-    format!("topic {topic} is no longer visible in Kafka: {detail}")
+    format!("topic {topic} is no longer visible in Kafka: {uncopied_description}")
 }
 
 /// Fails if a destination stream was deleted or recreated, which would go unnoticed while no events are stored.
@@ -388,7 +388,7 @@ async fn check_streams_exist(
         if stream_ids.contains(&id) {
             continue;
         }
-        if none_if(Reason::StreamNotFound, admin.get_stream(&copier.stream).await)?
+        if none_if_not_found(Reason::StreamNotFound, admin.get_stream(&copier.stream).await)?
             .is_none_or(|row| row.id != id)
         {
             return Err(ImportError::Rejected(format!(
@@ -410,11 +410,11 @@ async fn checkpoint_partitions(
     let leaders: Vec<_> =
         new_copiers.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
     let start_offsets = context.kafka.list_offsets(&leaders, OffsetSpec::Start).await?;
-    let start_writes: Vec<_> = new_copiers
+    let start_offset_writes: Vec<_> = new_copiers
         .iter()
         .map(|copier| copier.record_start(start_offsets[&copier.topic_partition]))
         .collect();
-    stream::iter(start_writes).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
+    stream::iter(start_offset_writes).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
     let checkpoints: Vec<_> =
         partitions.iter().map(|copier| copier.checkpoint(CHECKPOINT_IDLE_TIME)).collect();
     stream::iter(checkpoints).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
@@ -432,12 +432,12 @@ async fn open_topic(
     if existing_topic.is_none() {
         context.journal.append((&plan.stream, id), JournalRecord::Takes(source.clone())).await?;
     }
-    let latest = context.client.latest(&plan.stream).await?;
+    let stream_end = context.client.latest(&plan.stream).await?;
     let mut partitions = existing_topic.map(|imported| imported.partitions.clone()).unwrap_or_default();
     let new_copiers = topic_partitions(&plan.topic).take(plan.partitions as usize).skip(partitions.len());
     let max_event_bytes = event_bytes(&plan.settings.labels);
     let new_copiers = new_copiers.map(|partition| {
-        PartitionCopier::open(context, (partition, source.id), (&plan.stream, &latest), max_event_bytes)
+        PartitionCopier::open(context, (partition, source.id), (&plan.stream, &stream_end), max_event_bytes)
     });
     let new_copiers: PartitionCopiers =
         stream::iter(new_copiers).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
@@ -451,19 +451,19 @@ fn topic_progress(
     stable_offsets: &EndOffsets,
     end_offsets: &EndOffsets,
 ) -> TopicProgress {
-    let mut row = TopicProgress { topic: topic.to_owned(), ..TopicProgress::default() };
+    let mut progress = TopicProgress { topic: topic.to_owned(), ..TopicProgress::default() };
     for copier in &imported.partitions {
-        let state = copier.state();
-        row.stream.clone_from(&copier.stream);
-        row.copied_events += state.tail.copied_events;
+        let copier_state = copier.state();
+        progress.stream.clone_from(&copier.stream);
+        progress.copied_events += copier_state.tail.copied_events;
         if let (Some(stable_offsets), Some(end)) =
             (stable_offsets.get(&copier.topic_partition), end_offsets.get(&copier.topic_partition))
         {
-            row.uncopied_offsets += state.next_kafka_offset.distance_to(*end);
-            row.uncommitted_offsets += state.next_kafka_offset.max(*stable_offsets).distance_to(*end);
+            progress.uncopied_offsets += copier_state.next_kafka_offset.distance_to(*end);
+            progress.uncommitted_offsets += copier_state.next_kafka_offset.max(*stable_offsets).distance_to(*end);
         }
     }
-    row
+    progress
 }
 
 #[cfg(test)]
@@ -473,9 +473,9 @@ mod tests {
     #[test]
     fn reports_uncopied_offsets_of_deleted_topic() {
         assert!(
-            deleted_topic_message("t", 7).contains("7 offsets that the import had seen")
-                && !deleted_topic_message("t", 7).contains("were copied and remain")
+            deleted_topic_message("t", 7).contains("last 7 known offsets were not copied")
+                && !deleted_topic_message("t", 7).contains("had copied the topic")
         );
-        assert!(deleted_topic_message("t", 0).contains("were copied and remain"));
+        assert!(deleted_topic_message("t", 0).contains("had copied the topic"));
     }
 }

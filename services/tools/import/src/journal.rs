@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-use crate::error::{ImportError, none_if};
+use crate::error::{ImportError, none_if_not_found};
 use crate::journal_entry::{JournalEntry, JournalRecord, JournalState};
 use crate::offset_map::OffsetMap;
 
@@ -51,7 +51,7 @@ impl Journal {
 
     /// Reads the journal entries that other import runs have appended since the last read.
     pub async fn refresh(&self) -> Result<(), ImportError> {
-        let Some(latest) = none_if(Reason::StreamNotFound, self.client.latest(JOURNAL_STREAM).await)? else {
+        let Some(latest) = none_if_not_found(Reason::StreamNotFound, self.client.latest(JOURNAL_STREAM).await)? else {
             return Ok(());
         };
         self.read_until(latest.confirmed, latest.cursor.next(latest.confirmed, Partition(0))).await
@@ -67,9 +67,9 @@ impl Journal {
         record: JournalRecord,
     ) -> Result<(), ImportError> {
         let publisher = self.publisher.get_or_try_init(|| self.create_publisher()).await?;
-        let entry = serde_json::to_vec(&JournalEntry { run: self.run_id, stream, says: record })
+        let entry_json = serde_json::to_vec(&JournalEntry { run: self.run_id, stream, says: record })
             .map_err(corrupt_state_error)?;
-        let event = Event { partition: Some(Partition(0)), ..Event::new(entry) };
+        let event = Event { partition: Some(Partition(0)), ..Event::new(entry_json) };
         let ack = publisher.send(event).await?.await?;
         self.read_until(ack.lane.origin, ack.offset.plus(1)).await?;
         self.check_ownership((name, stream))
@@ -104,7 +104,7 @@ impl Journal {
 
     async fn create_publisher(&self) -> Result<Publisher, ImportError> {
         let admin = self.client.admin();
-        if none_if(Reason::StreamNotFound, admin.get_stream(JOURNAL_STREAM).await)?.is_none() {
+        if none_if_not_found(Reason::StreamNotFound, admin.get_stream(JOURNAL_STREAM).await)?.is_none() {
             admin
                 .create_stream(JOURNAL_STREAM, v1::StreamSettings { partitions: 1, ..Default::default() })
                 .await?;
@@ -129,7 +129,7 @@ impl Journal {
                 Item::Event(event) if event.lane.origin != origin => {}
                 Item::Gap(gap) if gap.lane.origin != origin => {}
                 Item::Mark(mark) if mark.cursor.next(origin, Partition(0)) <= reader.next_offset => {}
-                _ => return Err(corrupt_state_error("some of its events were deleted")),
+                _ => return Err(corrupt_state_error("events were deleted from that stream")),
             }
         }
         Ok(())

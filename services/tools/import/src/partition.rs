@@ -19,7 +19,7 @@ use crate::journal::Journal;
 use crate::journal_entry::{CopiedCount, JournalRecord};
 use crate::kafka::{FetchResult, KafkaClient, OffsetSpec, TopicPartition};
 use crate::offset_map::{KafkaOffset, OffsetRun};
-use crate::tail::{self, CopiedTail, ProducerSession};
+use crate::tail::{self, CopyPosition, ProducerSession};
 
 /// Problems to skip that would otherwise stop the import.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,22 +58,22 @@ pub(crate) struct PartitionCopier {
     /// The largest event that the stream accepts.
     max_event_bytes: usize,
     state: Mutex<CopierState>,
-    /// Serialises stores, because a partition's old and new leader may both respond. The flag is true once this import
-    /// run has stored a batch.
+    /// Serialises the storing of fetched batches, because a partition's old and new leader may both respond. The flag
+    /// is true once this import run has stored a batch.
     store_lock: tokio::sync::Mutex<bool>,
 }
 
 /// The progress of one partition's copy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CopierState {
-    pub tail: CopiedTail,
+    pub tail: CopyPosition,
     /// The Kafka offset before which everything is copied.
     pub next_kafka_offset: KafkaOffset,
     pub leader: Option<BrokerId>,
     /// The time since which fetching has failed, and the latest error.
     pub read_error: Option<(Instant, String)>,
-    /// When `tail` last changed. `None` while batches may be in flight that `tail` does not count yet.
-    stable_since: Option<Instant>,
+    /// The time at which the count of copied events last changed. `None` while uncounted batches may be in flight.
+    tail_unchanged_since: Option<Instant>,
     /// True if the journal may hold an exact count of copied events, which must be invalidated before more events are
     /// stored.
     is_checkpointed: bool,
@@ -140,20 +140,20 @@ impl PartitionCopier {
 
     /// Writes the count of copied events to the journal, if nothing was stored for `min_idle_time`.
     pub async fn checkpoint(&self, min_idle_time: Duration) -> Result<(), ImportError> {
-        let is_due = |state: &CopierState| {
+        let is_checkpoint_due = |state: &CopierState| {
             let is_recorded = self.recorded_count()
                 == CopiedCount { copied_events: state.tail.copied_events, is_exact: true };
-            !is_recorded && state.stable_since.is_some_and(|since| since.elapsed() >= min_idle_time)
+            !is_recorded && state.tail_unchanged_since.is_some_and(|since| since.elapsed() >= min_idle_time)
         };
         // A running copier returns early if no checkpoint is due. A stopped copier takes the lock anyway, to wait for
         // batches in flight.
         let state_before_lock = self.state();
-        if !state_before_lock.is_stopped && !is_due(&state_before_lock) {
+        if !state_before_lock.is_stopped && !is_checkpoint_due(&state_before_lock) {
             return Ok(());
         }
         let _guard = self.store_lock.lock().await;
         let state = self.state();
-        if !is_due(&state) {
+        if !is_checkpoint_due(&state) {
             return Ok(());
         }
         self.context.journal.check_ownership(self.destination_stream())?;
@@ -170,7 +170,7 @@ impl PartitionCopier {
     /// Translates a consumer's Kafka offset into a stream offset, capped at the end of the copied events. It is also
     /// capped at the first event of another publisher, so the consumer may get duplicates but misses nothing.
     pub fn translate_offset(&self, next_offset: KafkaOffset) -> Offset {
-        let CopiedTail { copied_events, first_mixed_offset, .. } = self.state().tail;
+        let CopyPosition { copied_events, first_mixed_offset, .. } = self.state().tail;
         let event_number =
             self.context.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| {
                 map.event_number_at(next_offset)
@@ -184,15 +184,15 @@ impl PartitionCopier {
         fetch_offset: KafkaOffset,
         fetch_result: FetchResult,
     ) -> Result<bool, ImportError> {
-        let mut has_stored = self.store_lock.lock().await;
-        let outcome = match fetch_result {
+        let mut has_stored_batch = self.store_lock.lock().await;
+        let store_result = match fetch_result {
             _ if self.state().next_kafka_offset != fetch_offset || self.state().is_stopped => Ok(()),
-            FetchResult::Records(fetched) => self.store(fetch_offset, fetched, &mut has_stored).await,
+            FetchResult::Records(fetched) => self.store_fetched(fetch_offset, fetched, &mut has_stored_batch).await,
             FetchResult::OutOfRange => self.on_out_of_range(fetch_offset).await,
             FetchResult::Failed(error) => Err(error),
         };
         let mut state = self.state.lock();
-        state.read_error = match outcome {
+        state.read_error = match store_result {
             Ok(()) => None,
             Err(ImportError::Unreachable(reason)) => {
                 Some((state.read_error.as_ref().map_or_else(Instant::now, |(since, _)| *since), reason))
@@ -216,22 +216,22 @@ impl PartitionCopier {
             .with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied_events));
         if next_offset.is_none() && tail.copied_events > 0 {
             let reason = format!(
-                "stream {} contains events that were not imported from {}",
+                "cannot resume the import: stream {} contains events that were not imported from {}",
                 self.stream, self.topic_partition
             );
             return Err(ImportError::Input(reason));
         }
         let mut state = self.state.lock();
         (state.tail, state.next_kafka_offset) = (tail, next_offset.unwrap_or_default());
-        state.stable_since = Some(Instant::now());
+        state.tail_unchanged_since = Some(Instant::now());
         Ok(())
     }
 
-    async fn store(
+    async fn store_fetched(
         &self,
         fetch_offset: KafkaOffset,
         fetched: FetchedRecords,
-        has_stored: &mut bool,
+        has_stored_batch: &mut bool,
     ) -> Result<(), ImportError> {
         let conversion =
             convert(fetched, fetch_offset, self.max_event_bytes, self.context.skip_options.oversized_events);
@@ -246,23 +246,23 @@ impl PartitionCopier {
         }
         let mut remaining_batches = &conversion.batches[..];
         while !remaining_batches.is_empty() {
-            // Send the first batch alone, so that it is stored entirely or not at all if the previous run had batches
-            // in flight.
-            let chunk;
-            (chunk, remaining_batches) = remaining_batches
-                .split_at(remaining_batches.len().min(if *has_stored { Client::BATCHES_AT_ONCE } else { 1 }));
+            // Publish this run's first batch on its own. If the previous import run still has batches in flight, the
+            // request is then stored either entirely or not at all.
+            let batches_to_publish;
+            (batches_to_publish, remaining_batches) = remaining_batches
+                .split_at(remaining_batches.len().min(if *has_stored_batch { Client::BATCHES_AT_ONCE } else { 1 }));
             let next_offset = remaining_batches
                 .first()
                 .and_then(|batch| batch.offset_runs.first())
                 .map_or(conversion.next_offset, |run| run.1);
-            if !self.publish_batches(chunk, next_offset, *has_stored).await? {
+            if !self.publish_batches(batches_to_publish, next_offset, *has_stored_batch).await? {
                 return Ok(());
             }
-            *has_stored = true;
+            *has_stored_batch = true;
         }
         conversion
             .error
-            .map_or(Ok(()), |convert_error| Err(self.to_error(&convert_error, conversion.next_offset)))
+            .map_or(Ok(()), |convert_error| Err(self.to_import_error(&convert_error, conversion.next_offset)))
     }
 
     /// Advances to a later Kafka offset and records the skip in the journal. Otherwise a later run would report lost
@@ -283,7 +283,7 @@ impl PartitionCopier {
         let (journal, partition) = (&self.context.journal, self.lane.partition);
         journal.check_ownership(self.destination_stream())?;
         if journal
-            .with_offset_map(self.lane.stream, partition, |map| map.matches(&offset_runs, last_event_number))
+            .with_offset_map(self.lane.stream, partition, |map| map.matches_runs(&offset_runs, last_event_number))
         {
             return Ok(false);
         }
@@ -293,16 +293,16 @@ impl PartitionCopier {
             .map(|()| true)
     }
 
-    /// Publishes batches, after which fetching continues at `next_offset`. Returns `false` if another import run stored
-    /// them first, in which case copying resumes after that run's events.
+    /// Publishes batches and sets the next fetch offset to `next_offset`. Returns `false` if another import run had
+    /// already stored the batches, in which case copying resumes after that run's events.
     async fn publish_batches(
         &self,
         converted_batches: &[ConvertedBatch],
         next_offset: KafkaOffset,
-        has_stored: bool,
+        has_stored_batch: bool,
     ) -> Result<bool, ImportError> {
         let ImportContext { client, journal, .. } = &*self.context;
-        let CopiedTail { copied_events, mut session, mut first_mixed_offset } = self.state().tail;
+        let CopyPosition { copied_events, mut session, mut first_mixed_offset } = self.state().tail;
         let (mut offset_runs, mut first_event_numbers, mut end_event_number) =
             (Vec::new(), Vec::new(), copied_events);
         for converted_batch in converted_batches {
@@ -320,9 +320,9 @@ impl PartitionCopier {
                 .await?;
             self.state.lock().is_checkpointed = false;
         }
-        let has_recorded = self.record_offsets(offset_runs, end_event_number).await?;
-        // Treat the count of copied events as exact, because retention cannot yet have deleted anything stored from
-        // now on.
+        let has_recorded_offsets = self.record_offsets(offset_runs, end_event_number).await?;
+        // The count of copied events is exact at this point, because retention cannot yet have deleted any batch
+        // stored after it.
         let checkpoint = CopiedCount { copied_events, is_exact: true };
         if session.producer(end_event_number).is_none() {
             session = ProducerSession(copied_events);
@@ -334,13 +334,13 @@ impl PartitionCopier {
                 .map(|(item, event_number)| rewrite_producer(&item.batch, session.producer(*event_number)));
             let batches: Vec<Bytes> = batches
                 .collect::<Result<_, _>>()
-                .map_err(|error| self.to_error(&error.into(), next_offset))?;
-            self.state.lock().stable_since = None;
+                .map_err(|error| self.to_import_error(&error.into(), next_offset))?;
+            self.state.lock().tail_unchanged_since = None;
             let rejection = match client
                 .publish_batches(self.destination_stream(), self.lane.partition, &batches)
                 .await
             {
-                Ok(stored_batches) if has_stored || stored_batches.iter().all(|batch| !batch.was_there) => {
+                Ok(stored_batches) if has_stored_batch || stored_batches.iter().all(|batch| !batch.was_there) => {
                     break stored_batches;
                 }
                 Ok(_) => None,
@@ -363,7 +363,7 @@ impl PartitionCopier {
                     }
                     _ => return Err(SdkError::Refused(error).into()),
                 },
-                _ if has_recorded && !has_stored => {
+                _ if has_recorded_offsets && !has_stored_batch => {
                     journal
                         .append(
                             self.destination_stream(),
@@ -378,8 +378,8 @@ impl PartitionCopier {
         for (batch, event_number) in stored_batches.iter().zip(first_event_numbers) {
             if batch.lane != self.lane {
                 let reason = format!(
-                    "the destination region was restored during the import; delete stream {} and import \
-                     the topic again",
+                    "cannot continue the import: the destination region was restored while the import \
+                     was running; delete stream {} and import the topic again",
                     self.stream
                 );
                 return Err(ImportError::Rejected(reason));
@@ -396,22 +396,22 @@ impl PartitionCopier {
         }
         let mut state = self.state.lock();
         (state.tail, state.next_kafka_offset) =
-            (CopiedTail { copied_events: end_event_number, session, first_mixed_offset }, next_offset);
-        state.stable_since = Some(Instant::now());
+            (CopyPosition { copied_events: end_event_number, session, first_mixed_offset }, next_offset);
+        state.tail_unchanged_since = Some(Instant::now());
         Ok(true)
     }
 
     /// Handles an out-of-range offset by checking whether Kafka deleted or lost events.
     async fn on_out_of_range(&self, fetch_offset: KafkaOffset) -> Result<(), ImportError> {
         let (CopierState { leader, .. }, topic_partition) = (self.state(), &self.topic_partition);
-        let query = [(topic_partition.clone(), leader)];
-        let start = self.context.kafka.list_offsets(&query, OffsetSpec::Start).await?[topic_partition];
-        if fetch_offset < start {
+        let partition_and_leader = [(topic_partition.clone(), leader)];
+        let log_start_offset = self.context.kafka.list_offsets(&partition_and_leader, OffsetSpec::Start).await?[topic_partition];
+        if fetch_offset < log_start_offset {
             if self.has_start_offset() {
                 let message = format!(
                     "Kafka deleted offsets {} to {} of {topic_partition} before they were copied",
                     fetch_offset.0,
-                    start.0 - 1
+                    log_start_offset.0 - 1
                 );
                 if !self.context.skip_options.deleted_events {
                     return Err(ImportError::Rejected(format!(
@@ -421,15 +421,15 @@ impl PartitionCopier {
                 }
                 self.context.warn(message);
             }
-            return self.skip_to(start).await;
+            return self.skip_to(log_start_offset).await;
         }
-        let end = self.context.kafka.list_offsets(&query, OffsetSpec::End).await?[topic_partition];
-        if end < fetch_offset {
+        let log_end_offset = self.context.kafka.list_offsets(&partition_and_leader, OffsetSpec::End).await?[topic_partition];
+        if log_end_offset < fetch_offset {
             return Err(ImportError::Rejected(format!(
                 "{topic_partition} ends at offset {}, but the import has already reached offset {}. Either the \
                  topic was recreated, or Kafka has lost events. Delete stream {} and import the topic \
                  again",
-                end.0, fetch_offset.0, self.stream
+                log_end_offset.0, fetch_offset.0, self.stream
             )));
         }
         Err(ImportError::Unreachable(format!(
@@ -438,12 +438,12 @@ impl PartitionCopier {
         )))
     }
 
-    fn to_error(&self, convert_error: &ConvertError, location: KafkaOffset) -> ImportError {
+    fn to_import_error(&self, convert_error: &ConvertError, location: KafkaOffset) -> ImportError {
         let location = format!("offset {} in {}", location.0, self.topic_partition);
         match convert_error {
             ConvertError::TooLarge { bytes, headers } => {
                 let (stream, max_bytes) = (&self.stream, self.max_event_bytes);
-                let raise_hint = match (max_bytes + 1..=LARGE_EVENT_BYTES).contains(bytes) {
+                let raise_limit_hint = match (max_bytes + 1..=LARGE_EVENT_BYTES).contains(bytes) {
                     true => format!(
                         ", or raise the limit with `meridian stream update {stream} --label \
                          {MESSAGE_BYTES_LABEL}={LARGE_EVENT_BYTES}`"
@@ -453,7 +453,7 @@ impl PartitionCopier {
                 ImportError::Input(format!(
                     "the event at {location} has {bytes} bytes and {headers} headers, but stream {stream} \
                      accepts at most {max_bytes} bytes and {} headers. All earlier events were copied; skip \
-                     such events with --skip-too-large{raise_hint}",
+                     such events with --skip-too-large{raise_limit_hint}",
                     meridian_batch::Limits::DEFAULT.event_headers
                 ))
             }

@@ -10,12 +10,12 @@ use meridian_types::limits::{MESSAGE_BYTES_LABEL, PARTITIONS};
 use meridian_types::settings::{CleanupPolicy, Setting};
 use meridian_types::{Offset, Partition, StreamId};
 
-use crate::error::{ImportError, none_if};
+use crate::error::{ImportError, none_if_not_found};
 use crate::journal::{JOURNAL_STREAM, Journal};
 use crate::journal_entry::SourceTopic;
-use crate::kafka::{Group, KafkaClient, OffsetSpec, Topic, TopicConfig, TopicPartition};
+use crate::kafka::{KafkaGroup, KafkaClient, OffsetSpec, Topic, TopicConfig, TopicPartition};
 use crate::partition::{ImportContext, SkipOptions};
-use crate::selection::Selection;
+use crate::selection::ImportSelection;
 use crate::settings::KafkaSettings;
 
 /// The stream label that names the region running the import. It is not kept in the journal, because journal entries
@@ -23,8 +23,8 @@ use crate::settings::KafkaSettings;
 const IMPORT_REGION_LABEL: &str = "kafka-import";
 /// The shortest retention that a stream can have.
 const MIN_RETENTION_MS: u64 = 60_000;
-/// Kafka's default `max.message.bytes` values, since 2.5 and before it. A stream accepts about this size by default, so
-/// these values need no label.
+/// Kafka's default `max.message.bytes`, from version 2.5 and before 2.5. A stream's default limit is about the same, so
+/// these values need no size limit label.
 const KAFKA_DEFAULT_MESSAGE_BYTES: [&str; 2] = ["1048588", "1000012"];
 /// How long planning retries until all partition leaders are reachable.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub struct TopicPlan {
     /// The number of offsets in the topic, which is an upper bound on its events.
     pub offset_count: u64,
     /// The current state of the destination stream.
-    pub state: StreamState,
+    pub state: DestinationState,
     /// The settings that the stream has, or will be created with.
     pub settings: v1::StreamSettings,
     pub(crate) source: SourceTopic,
@@ -62,10 +62,10 @@ pub struct TopicPlan {
 impl TopicPlan {
     /// Lists the topic settings other than retention that the stream inherits, under Kafka's setting names.
     pub fn config_summary(&self) -> Vec<String> {
-        let label = |name| self.settings.labels.get(name);
-        let max_bytes = label(MESSAGE_BYTES_LABEL).map(|bytes| format!("max.message.bytes={bytes}"));
-        let compaction_label = label(CleanupPolicy::LABEL).map(|policy| {
-            format!("cleanup.policy={policy} (events need keys, but the stream is not compacted)")
+        let get_label = |name| self.settings.labels.get(name);
+        let max_bytes = get_label(MESSAGE_BYTES_LABEL).map(|bytes| format!("max.message.bytes={bytes}"));
+        let compaction_label = get_label(CleanupPolicy::LABEL).map(|policy| {
+            format!("cleanup.policy={policy} (Kafka producers must set a key; the stream is not compacted)")
         });
         max_bytes.into_iter().chain(compaction_label).collect()
     }
@@ -73,7 +73,7 @@ impl TopicPlan {
 
 /// The state of a topic's destination stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StreamState {
+pub enum DestinationState {
     /// The stream does not exist.
     New,
     /// The stream exists and has no events.
@@ -87,7 +87,7 @@ pub enum StreamState {
 /// Plans topics and creates their streams.
 pub(crate) struct Planner {
     pub context: Arc<ImportContext>,
-    pub selection: Selection,
+    pub selection: ImportSelection,
     /// The id of the Meridian cluster.
     cluster_uuid: String,
     region: String,
@@ -101,7 +101,7 @@ impl ImportPlan {
     /// [`ImportError`]. A topic's conflict is recorded in its plan and is not an error yet.
     pub async fn new(
         settings: KafkaSettings,
-        selection: Selection,
+        selection: ImportSelection,
         skip_options: SkipOptions,
         client: Client,
         timeout: Duration,
@@ -133,7 +133,7 @@ impl ImportPlan {
             Planner { context, selection, cluster_uuid: topology.cluster_uuid, region: topology.region };
         let started_at = Instant::now();
         loop {
-            match planner.plan_all(&kafka_topics).await {
+            match planner.plan_all_topics(&kafka_topics).await {
                 Ok((topics, groups)) => return Ok(Self { topics, groups, planner }),
                 Err(ImportError::Unreachable(_)) if started_at.elapsed() < LEADER_WAIT_TIMEOUT => {
                     tokio::time::sleep(LEADER_WAIT_TIMEOUT / 10).await;
@@ -160,7 +160,7 @@ impl Planner {
             && self.selection.includes_topic(&topic.source.topic, topic.is_internal)
     }
 
-    async fn plan_all(
+    async fn plan_all_topics(
         &self,
         kafka_topics: &BTreeMap<String, Topic>,
     ) -> Result<(Vec<TopicPlan>, Vec<String>), ImportError> {
@@ -227,16 +227,16 @@ impl Planner {
             stream: name.clone(),
             partitions: u32::try_from(topic.leaders.len()).unwrap_or(u32::MAX),
             offset_count: 0,
-            state: StreamState::New,
+            state: DestinationState::New,
             settings: v1::StreamSettings::default(),
             source: topic.source.clone(),
             settings_version: 0,
         };
         match self.stream_name(&plan, kafka_topics) {
             Ok(stream) => plan.stream = stream,
-            Err(reason) => return Ok(TopicPlan { state: StreamState::Conflict(reason), ..plan }),
+            Err(reason) => return Ok(TopicPlan { state: DestinationState::Conflict(reason), ..plan }),
         }
-        let Some(row) = none_if(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)?
+        let Some(row) = none_if_not_found(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)?
         else {
             plan.settings = stream_settings(plan.partitions, &kafka.fetch_topic_config(name).await?);
             return self.check_earlier_import(plan).await;
@@ -252,10 +252,10 @@ impl Planner {
         self.check_earlier_import(plan).await
     }
 
-    /// Checks whether a topic that would be imported from the start was already imported into another stream.
+    /// Checks that a topic with a new or empty destination stream was not already imported into another stream.
     async fn check_earlier_import(&self, mut plan: TopicPlan) -> Result<TopicPlan, ImportError> {
         let earlier_streams = self.context.journal.state().destination_streams(&plan.source);
-        if earlier_streams.is_empty() || !matches!(plan.state, StreamState::New | StreamState::Empty) {
+        if earlier_streams.is_empty() || !matches!(plan.state, DestinationState::New | DestinationState::Empty) {
             return Ok(plan);
         }
         let streams = self.context.client.admin().list_streams().await?;
@@ -266,7 +266,7 @@ impl Planner {
             self.selection.renames.contains_key(&plan.topic),
         ) {
             Ok(warning) => self.context.warnings.lock().extend(warning),
-            Err(reason) => plan.state = StreamState::Conflict(reason),
+            Err(reason) => plan.state = DestinationState::Conflict(reason),
         }
         Ok(plan)
     }
@@ -278,13 +278,13 @@ impl Planner {
         kafka_topics: &BTreeMap<String, Topic>,
     ) -> Result<String, String> {
         let stream = self.selection.stream_name(&plan.topic)?;
-        let collides = |other_topic: &&String| {
+        let has_same_stream_name = |other_topic: &&String| {
             **other_topic != plan.topic
                 && kafka_topics.get(*other_topic).is_some_and(|other_topic| self.is_selected(other_topic))
                 && self.selection.stream_name(other_topic).as_ref() == Ok(&stream)
         };
         let name = stream.to_string();
-        if let Some(other_topic) = self.selection.renames.keys().chain([&name]).find(collides) {
+        if let Some(other_topic) = self.selection.renames.keys().chain([&name]).find(has_same_stream_name) {
             return Err(format!(
                 "topic {other_topic} also maps to stream {name}: rename one of them with --rename"
             ));
@@ -293,9 +293,9 @@ impl Planner {
             return Err(format!("stream {JOURNAL_STREAM} is reserved for import state: choose another name"));
         }
         // A region's Kafka listener reports its cluster id as `CLUSTER.REGION`.
-        let is_destination =
+        let is_source_this_cluster =
             plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster_uuid);
-        if is_destination && name == plan.topic {
+        if is_source_this_cluster && name == plan.topic {
             return Err("cannot import a stream into itself: --bootstrap-server points at the destination Meridian \
              cluster; specify a Kafka broker"
                 .to_owned());
@@ -322,32 +322,33 @@ impl Planner {
                 plan.stream
             ));
         }
-        let row = match plan.state {
-            StreamState::New => admin.create_stream(&plan.stream, settings).await?.0,
+        let stream_info = match plan.state {
+            DestinationState::New => admin.create_stream(&plan.stream, settings).await?.0,
             _ if settings == plan.settings => admin.get_stream(&plan.stream).await?,
             _ => admin.update_stream(&plan.stream, settings, plan.settings_version).await?,
         };
-        Ok(StreamId(row.id))
+        Ok(StreamId(stream_info.id))
     }
 }
 
 /// Returns a warning that lists the share groups, which are not imported. Groups without members are listed too,
 /// because they may have been stopped in order to switch.
-fn share_group_warning(groups: &[Group]) -> Option<String> {
-    let names: Vec<&str> =
-        groups.iter().filter(|group| group.is_share).map(|group| group.name.as_str()).collect();
-    (!names.is_empty()).then(|| {
+fn share_group_warning(groups: &[KafkaGroup]) -> Option<String> {
+    let share_group_names: Vec<&str> =
+        groups.iter().filter(|group| group.is_share_group).map(|group| group.name.as_str()).collect();
+    (!share_group_names.is_empty()).then(|| {
         format!(
             "share groups are not imported ({}), so they would receive all events again on Meridian. To \
-             avoid this, let each group finish these topics in Kafka. Then run `meridian queue create \
-             STREAM GROUP --from end` before you start the group or any publisher on Meridian",
-            names.join(", ")
+             avoid this, let each group consume all its remaining events in Kafka. Then run `meridian \
+             queue create STREAM GROUP --from end` before you start the group or any publisher on \
+             Meridian",
+            share_group_names.join(", ")
         )
     })
 }
 
-/// Checks whether the topic is being imported a second time. If one of `earlier_streams` still exists, returns a
-/// warning when the topic `is_renamed`. Otherwise that is an error, because a `--rename` was probably forgotten.
+/// Checks whether the topic was already imported into one of `earlier_streams` that still exists. If so, returns a
+/// warning if `is_renamed`, and otherwise an error, because the user probably forgot a `--rename`.
 fn check_second_import(
     plan: &TopicPlan,
     earlier_streams: &[StreamId],
@@ -382,19 +383,19 @@ fn classify_stream(
     recorded_source: Option<&SourceTopic>,
     has_events: bool,
     region: &str,
-) -> StreamState {
+) -> DestinationState {
     let TopicPlan { topic, stream, partitions, settings, source, .. } = plan;
     let rename_hint = format!("delete the stream, or choose another stream with --rename {topic}=NAME");
     if let Some(other_region) =
         settings.labels.get(IMPORT_REGION_LABEL).filter(|other_region| *other_region != region)
     {
-        return StreamState::Conflict(format!(
+        return DestinationState::Conflict(format!(
             "stream {stream} is being imported in region {other_region}: resume the import with --region {other_region}"
         ));
     }
-    StreamState::Conflict(
+    DestinationState::Conflict(
         match recorded_source.map(|recorded_source| recorded_source.mismatch_reason(source)) {
-            Some(None) => return StreamState::Resumable,
+            Some(None) => return DestinationState::Resumable,
             Some(Some(reason)) if has_events => {
                 format!("cannot resume the import into stream {stream}, because {reason}; {rename_hint}")
             }
@@ -409,7 +410,7 @@ fn classify_stream(
              update {stream} --partitions {partitions}`",
                 settings.partitions
             ),
-            _ => return StreamState::Empty,
+            _ => return DestinationState::Empty,
         },
     )
 }
@@ -451,7 +452,7 @@ mod tests {
     }
 
     fn plan(settings: v1::StreamSettings) -> TopicPlan {
-        let (topic, stream, state) = ("t".to_owned(), "t".to_owned(), StreamState::New);
+        let (topic, stream, state) = ("t".to_owned(), "t".to_owned(), DestinationState::New);
         TopicPlan {
             topic,
             stream,
@@ -485,9 +486,9 @@ mod tests {
     #[test]
     fn reports_share_groups_with_or_without_members() {
         let groups = [("billing", false, true), ("idle", true, false), ("workers", true, true)].map(
-            |(name, is_share, has_members)| Group {
+            |(name, is_share_group, has_members)| KafkaGroup {
                 name: name.into(),
-                is_share,
+                is_share_group,
                 has_members,
                 positions: BTreeMap::new(),
             },
@@ -498,16 +499,16 @@ mod tests {
 
     #[test]
     fn stream_inherits_topic_retention() {
-        let retention = |policy: &str, ms: &str, bytes: &str| {
+        let retention_from_config = |policy: &str, ms: &str, bytes: &str| {
             let configs = [("cleanup.policy", policy), ("retention.ms", ms), ("retention.bytes", bytes)];
             let settings =
                 stream_settings(1, &configs.map(|(name, value)| (name.into(), value.into())).into());
             (settings.retention_ms, settings.retention_bytes, settings.labels.len())
         };
-        assert_eq!(retention("delete", "604800000", "-1"), (Some(604_800_000), None, 0));
-        assert_eq!(retention("delete", "9223372036854775807", "-1"), (None, None, 0));
-        assert_eq!(retention("compact,delete", "5", "1000"), (Some(MIN_RETENTION_MS), Some(1000), 1));
-        assert_eq!(retention("compact", "604800000", "1000"), (None, None, 1));
+        assert_eq!(retention_from_config("delete", "604800000", "-1"), (Some(604_800_000), None, 0));
+        assert_eq!(retention_from_config("delete", "9223372036854775807", "-1"), (None, None, 0));
+        assert_eq!(retention_from_config("compact,delete", "5", "1000"), (Some(MIN_RETENTION_MS), Some(1000), 1));
+        assert_eq!(retention_from_config("compact", "604800000", "1000"), (None, None, 1));
     }
 
     #[test]
@@ -522,13 +523,13 @@ mod tests {
 
     #[test]
     fn summarises_config_other_than_retention() {
-        let summary = |policy: &str, bytes: &str| {
+        let summarise_config = |policy: &str, bytes: &str| {
             let configs = [("cleanup.policy", policy), ("max.message.bytes", bytes)];
             plan(stream_settings(1, &configs.map(|(name, value)| (name.into(), value.into())).into()))
                 .config_summary()
         };
-        assert!(summary("delete", "1048588").is_empty());
-        let joined_summary = summary("compact", "3000000").join(" and ");
+        assert!(summarise_config("delete", "1048588").is_empty());
+        let joined_summary = summarise_config("compact", "3000000").join(" and ");
         assert!(
             joined_summary.starts_with("max.message.bytes=3000000 and cleanup.policy=compact ("),
             "{joined_summary}"
@@ -537,7 +538,7 @@ mod tests {
 
     #[test]
     fn detects_conflicting_streams() {
-        let classify = |partitions, recorded_source: Option<u128>, has_events, region: &str| {
+        let classify_test_stream = |partitions, recorded_source: Option<u128>, has_events, region: &str| {
             // An empty region stands for a stream that no import has labelled.
             let labels = (!region.is_empty())
                 .then(|| (IMPORT_REGION_LABEL.to_owned(), "us".to_owned()))
@@ -546,18 +547,18 @@ mod tests {
             let settings = v1::StreamSettings { partitions, labels, ..Default::default() };
             classify_stream(&plan(settings), recorded_source.map(source).as_ref(), has_events, region)
         };
-        assert_eq!(classify(4, None, false, "us"), StreamState::Empty);
-        assert_eq!(classify(4, Some(2), false, "us"), StreamState::Empty);
-        assert_eq!(classify(2, Some(1), true, "us"), StreamState::Resumable, "the topic has grown");
+        assert_eq!(classify_test_stream(4, None, false, "us"), DestinationState::Empty);
+        assert_eq!(classify_test_stream(4, Some(2), false, "us"), DestinationState::Empty);
+        assert_eq!(classify_test_stream(2, Some(1), true, "us"), DestinationState::Resumable, "the topic has grown");
         for (state, expected) in [
-            (classify(4, None, true, ""), "other events"),
-            (classify(4, None, true, "us"), "state is missing"),
-            (classify(2, None, false, "us"), "--partitions 4"),
-            (classify(4, Some(2), true, "us"), "recreated"),
-            (classify(4, None, false, "eu"), "--region us"),
+            (classify_test_stream(4, None, true, ""), "other events"),
+            (classify_test_stream(4, None, true, "us"), "state is missing"),
+            (classify_test_stream(2, None, false, "us"), "--partitions 4"),
+            (classify_test_stream(4, Some(2), true, "us"), "recreated"),
+            (classify_test_stream(4, None, false, "eu"), "--region us"),
         ] {
             assert!(
-                matches!(&state, StreamState::Conflict(reason) if reason.contains(expected)),
+                matches!(&state, DestinationState::Conflict(reason) if reason.contains(expected)),
                 "{state:?}"
             );
         }

@@ -23,7 +23,7 @@ impl FromStr for Pattern {
 
 /// The topics and groups to import.
 #[derive(Clone, Debug, Default)]
-pub struct Selection {
+pub struct ImportSelection {
     /// Topics selected by name, which must exist.
     pub topics: Vec<String>,
     /// Patterns that select further topics. If both `include` and `topics` are empty, all topics are selected.
@@ -40,20 +40,20 @@ pub struct Selection {
     pub global_groups: Vec<Pattern>,
 }
 
-impl Selection {
+impl ImportSelection {
     pub(crate) fn includes_topic(&self, name: &str, is_internal: bool) -> bool {
         let selects_all_topics = self.topics.is_empty() && self.include.is_empty();
         let is_matched =
             (selects_all_topics || matches_any(&self.include, name)) && !matches_any(&self.exclude, name);
         self.topics.iter().any(|listed_topic| listed_topic == name)
-            || (is_matched && !is_internal && !is_tool_topic(name))
+            || (is_matched && !is_internal && !is_infrastructure_topic(name))
     }
 
     pub(crate) fn includes_group(&self, name: &str) -> bool {
         self.groups.is_empty() || matches_any(&self.groups, name)
     }
 
-    pub(crate) fn is_global(&self, group: &str) -> bool {
+    pub(crate) fn is_global_group(&self, group: &str) -> bool {
         matches_any(&self.global_groups, group)
     }
 
@@ -69,12 +69,12 @@ impl Selection {
         for (option, patterns, names, kind) in [
             ("--include", &self.include, imported_topics, "imported topic"),
             ("--exclude", &self.exclude, all_topics, "topic"),
-            ("--groups", &self.groups, groups, "group with committed offsets in these topics"),
-            ("--global-groups", &self.global_groups, groups, "group with committed offsets in these topics"),
+            ("--groups", &self.groups, groups, "group with committed offsets in the imported topics"),
+            ("--global-groups", &self.global_groups, groups, "group with committed offsets in the imported topics"),
         ] {
-            let unmatched =
+            let unmatched_patterns =
                 patterns.iter().filter(|pattern| !names.iter().any(|name| pattern.0.is_match(name)));
-            warnings.extend(unmatched.map(|pattern| format!("{option} '{}' matches no {kind}", pattern.1)));
+            warnings.extend(unmatched_patterns.map(|pattern| format!("{option} '{}' matches no {kind}", pattern.1)));
         }
         warnings
     }
@@ -94,7 +94,7 @@ fn matches_any(patterns: &[Pattern], name: &str) -> bool {
 }
 
 /// Returns whether a topic belongs to the brokers or MirrorMaker, although it is not flagged as internal.
-fn is_tool_topic(name: &str) -> bool {
+fn is_infrastructure_topic(name: &str) -> bool {
     name.starts_with("__") || name.starts_with("_confluent") || name.ends_with(".internal")
 }
 
@@ -104,23 +104,23 @@ mod tests {
 
     const TOPICS: [&str; 6] = ["orders", "orders-dead", "my-orders", "_schemas", "__state", "mm2.a.internal"];
 
-    fn selected_topics(selection: &Selection) -> Vec<&'static str> {
+    fn selected_topics(selection: &ImportSelection) -> Vec<&'static str> {
         TOPICS.into_iter().filter(|name| selection.includes_topic(name, false)).collect()
     }
 
     #[test]
     fn selects_all_but_internal_topics_by_default() {
-        assert_eq!(selected_topics(&Selection::default()), TOPICS[..4]);
-        assert!(!Selection::default().includes_topic("orders", true));
+        assert_eq!(selected_topics(&ImportSelection::default()), TOPICS[..4]);
+        assert!(!ImportSelection::default().includes_topic("orders", true));
     }
 
     #[test]
     fn patterns_match_whole_names_and_explicit_names_win() {
-        let selection = Selection {
+        let selection = ImportSelection {
             topics: vec!["__state".to_owned()],
             include: vec!["orders.*|x".parse().unwrap()],
             exclude: vec![".*-dead".parse().unwrap(), "__.*".parse().unwrap()],
-            ..Selection::default()
+            ..ImportSelection::default()
         };
         assert_eq!(selected_topics(&selection), ["orders", "__state"]);
         assert!("*".parse::<Pattern>().unwrap_err().contains(".*"));
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn invalid_stream_name_requires_rename() {
-        let mut selection = Selection::default();
+        let mut selection = ImportSelection::default();
         assert!(selection.stream_name(".hidden").unwrap_err().contains("--rename=.hidden=NAME"));
         selection.renames.insert(".hidden".to_owned(), "shown".parse().unwrap());
         assert_eq!(selection.stream_name(".hidden").unwrap().as_str(), "shown");
@@ -136,16 +136,16 @@ mod tests {
 
     #[test]
     fn warns_about_unmatched_patterns() {
-        let selection = Selection {
+        let selection = ImportSelection {
             include: vec!["orders".parse().unwrap(), "ordres.*".parse().unwrap()],
             groups: vec!["biling".parse().unwrap()],
-            ..Selection::default()
+            ..ImportSelection::default()
         };
-        let unmatched =
+        let unmatched_patterns =
             selection.unmatched_pattern_warnings(&TOPICS, &selected_topics(&selection), &["billing"]);
-        assert_eq!(unmatched.len(), 2, "{unmatched:?}");
+        assert_eq!(unmatched_patterns.len(), 2, "{unmatched_patterns:?}");
         assert!(
-            unmatched[0].starts_with("--include 'ordres.*'") && unmatched[1].starts_with("--groups 'biling'")
+            unmatched_patterns[0].starts_with("--include 'ordres.*'") && unmatched_patterns[1].starts_with("--groups 'biling'")
         );
     }
 }

@@ -15,7 +15,7 @@ const DEFAULT_BROKER_PORT: u16 = 9092;
 
 /// The settings for connecting to Kafka.
 pub struct KafkaSettings {
-    pub(crate) bootstrap_servers: Vec<Address>,
+    pub(crate) bootstrap_servers: Vec<BrokerAddress>,
     pub(crate) tls: Option<ClientTls>,
     pub(crate) credentials: Option<SaslCredentials>,
     pub(crate) client_id: String,
@@ -23,7 +23,7 @@ pub struct KafkaSettings {
 
 /// The host and port of a broker.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Address {
+pub(crate) struct BrokerAddress {
     pub host: String,
     pub port: u16,
 }
@@ -67,9 +67,9 @@ impl KafkaSettings {
         let bytes =
             std::fs::read(file).map_err(|error| file_error(format!("cannot read the file: {error}")))?;
         // If the file is not valid Unicode, read it as Latin-1, as Java does.
-        let text = meridian_files::decode_text(&bytes)
+        let properties_text = meridian_files::decode_text(&bytes)
             .unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
-        Self::parse_settings(servers, &properties::parse(&text)).map_err(file_error)
+        Self::parse_settings(servers, &properties::parse(&properties_text)).map_err(file_error)
     }
 
     fn parse_settings(bootstrap_servers: Option<&str>, properties: &Properties) -> Result<Self, String> {
@@ -77,8 +77,8 @@ impl KafkaSettings {
             bootstrap_servers.or(first_value(properties, &["bootstrap.servers", "metadata.broker.list"]));
         let bootstrap_servers =
             bootstrap_servers.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty());
-        let bootstrap_servers: Vec<Address> =
-            bootstrap_servers.map(Address::parse).collect::<Result<_, _>>()?;
+        let bootstrap_servers: Vec<BrokerAddress> =
+            bootstrap_servers.map(BrokerAddress::parse).collect::<Result<_, _>>()?;
         if bootstrap_servers.is_empty() {
             return Err("no Kafka broker is specified: add --bootstrap-server HOST:PORT".to_owned());
         }
@@ -121,14 +121,14 @@ fn read_credentials(properties: &Properties) -> Result<SaslCredentials, String> 
         .into_iter()
         .find(|item| item.name().eq_ignore_ascii_case(mechanism_name))
         .ok_or(
-            "set sasl.mechanism to PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512; if Kafka accepts none of these, \
-         copy with MirrorMaker 2",
+            "missing or unsupported SASL mechanism: set sasl.mechanism to PLAIN, SCRAM-SHA-256 or \
+             SCRAM-SHA-512. If Kafka accepts none of these, copy the topics with MirrorMaker 2",
         )?;
-    let jaas =
+    let jaas_options =
         properties::parse_jaas_options(first_value(properties, &["sasl.jaas.config"]).unwrap_or_default());
-    let sasl_option =
-        |key: &str| first_value(&jaas, &[key]).or(first_value(properties, &[&format!("sasl.{key}")]));
-    let (Some(user), Some(password)) = (sasl_option("username"), sasl_option("password")) else {
+    let get_sasl_option =
+        |key: &str| first_value(&jaas_options, &[key]).or(first_value(properties, &[&format!("sasl.{key}")]));
+    let (Some(user), Some(password)) = (get_sasl_option("username"), get_sasl_option("password")) else {
         return Err("the SASL username or password is missing: set username=\"…\" password=\"…\" in \
              sasl.jaas.config (end each continued line with \\), or set sasl.username and sasl.password"
             .to_owned());
@@ -145,7 +145,7 @@ fn read_tls(properties: &Properties) -> Result<ClientTls, String> {
     ] {
         if first_value(properties, &[inline_setting]).is_some() {
             return Err(format!(
-                "{inline_setting} is not supported: save its value to a file, and set {file} to that file"
+                "{inline_setting} is not supported: save its value to a file, and set {file} to the file's path"
             ));
         }
     }
@@ -156,14 +156,14 @@ fn read_tls(properties: &Properties) -> Result<ClientTls, String> {
         key: file(&["ssl.key.location", "ssl.keystore.location"]),
         crl: file(&["ssl.crl.location"]),
     };
-    if let Some(store) = files.ca.as_deref().filter(|file| is_java_store(file)) {
+    if let Some(store) = files.ca.as_deref().filter(|file| is_java_keystore(file)) {
         return Err(format!(
             "{0} is not in PEM format. Run `keytool -list -rfc -keystore {0} > ca.pem`, and add \
              ssl.ca.location=ca.pem",
             store.display()
         ));
     }
-    if let Some(store) = files.key.as_deref().filter(|file| is_java_store(file)) {
+    if let Some(store) = files.key.as_deref().filter(|file| is_java_keystore(file)) {
         return Err(format!(
             "{0} is not in PEM format. Run `keytool -importkeystore -srckeystore {0} -destkeystore \
              me.p12` and `openssl pkcs12 -in me.p12 -nodes -out me.pem`, and set \
@@ -175,13 +175,13 @@ fn read_tls(properties: &Properties) -> Result<ClientTls, String> {
 }
 
 /// Returns whether a file starts like a JKS or PKCS #12 store.
-fn is_java_store(file: &Path) -> bool {
+fn is_java_keystore(file: &Path) -> bool {
     let mut magic = [0; 2];
     let read_result = std::fs::File::open(file).and_then(|mut file| file.read_exact(&mut magic));
     read_result.is_ok() && matches!(magic, [0xfe, 0xed] | [0x30, 0x80..=0xff])
 }
 
-impl Address {
+impl BrokerAddress {
     /// Parses `HOST:PORT`, with an optional listener prefix as in Kafka.
     fn parse(text: &str) -> Result<Self, String> {
         if text.contains('@') {
@@ -201,7 +201,7 @@ impl Address {
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for BrokerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { host, port } = self;
         if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
@@ -221,7 +221,7 @@ mod tests {
         let server_list = Some("a, SASL_SSL://b:9093,[::1]:7,[::2],");
         let settings =
             KafkaSettings::parse_settings(server_list, &properties::parse("bootstrap.servers=c:1")).unwrap();
-        let servers: Vec<String> = settings.bootstrap_servers.iter().map(Address::to_string).collect();
+        let servers: Vec<String> = settings.bootstrap_servers.iter().map(BrokerAddress::to_string).collect();
         assert_eq!(servers, ["a:9092", "b:9093", "[::1]:7", "[::2]:9092"]);
         for invalid_address in ["", "a:b", ":1", "a:70000", "ada:secret@a:1"] {
             let reason =

@@ -11,9 +11,9 @@ use super::fields::json_error_reason;
 
 /// The raw text of one value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Value {
+pub struct RawInputValue {
     /// Line on which the value starts, counted from 1.
-    pub line: u64,
+    pub line_number: u64,
     /// The value's text, exactly as in the input.
     pub text: Bytes,
 }
@@ -22,7 +22,7 @@ pub struct Value {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyntaxError {
     /// Line on which the invalid input starts, counted from 1.
-    pub line: u64,
+    pub line_number: u64,
     /// Description of the error.
     pub reason: String,
     /// Whether the input has one value per line, so that reading can resume on the next line after this error.
@@ -33,7 +33,7 @@ pub struct SyntaxError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SplitResult {
     /// A complete value.
-    Value(Value),
+    Value(RawInputValue),
     /// More input is needed.
     NeedMore,
     /// The input has ended.
@@ -44,11 +44,11 @@ pub enum SplitResult {
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 const UNCLOSED_ARRAY: &str =
-    "the input ends before the array is closed: it is truncated or still being written";
+    "the input ends before the array is closed; the input may be truncated or still being written";
 const MISSING_COMMA: &str = "missing comma between two array elements";
 const TRAILING_COMMA: &str = "trailing comma after the last array element; remove it";
 const COMMA_AFTER_VALUE: &str =
-    "unexpected comma after the value; remove it, or enclose all values in [ and ]";
+    "unexpected comma after the value; remove the comma, or put all values in one JSON array ([...])";
 
 /// The splitter's position within an array that is being split into elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub struct ValueSplitter {
     buffer: BytesMut,
     is_eof: bool,
     /// Line number at the start of `buffer`, counted from 1.
-    line: u64,
+    line_number: u64,
     column: usize,
     /// Whether arrays are split into their elements. `None` until the first value decides it.
     split_arrays: Option<bool>,
@@ -75,7 +75,7 @@ pub struct ValueSplitter {
     /// Whether every value so far was exactly one line. `None` before the first value.
     is_line_delimited: Option<bool>,
     /// Whether each line is a value, regardless of its content.
-    is_text: bool,
+    is_plain_text_mode: bool,
     /// Maximum length of a value's text, in bytes.
     max_value_bytes: usize,
     /// Buffer length in bytes at the last parse attempt that found no complete value.
@@ -88,12 +88,12 @@ impl ValueSplitter {
         Self {
             buffer: BytesMut::new(),
             is_eof: false,
-            line: 1,
+            line_number: 1,
             column: 0,
             split_arrays: is_verbatim.then_some(false),
             array_state: ArrayState::Outside,
             is_line_delimited: None,
-            is_text: false,
+            is_plain_text_mode: false,
             max_value_bytes,
             incomplete_len: 0,
         }
@@ -101,7 +101,7 @@ impl ValueSplitter {
 
     /// Creates a splitter that returns each non-empty line as a value.
     pub fn for_lines(max_value_bytes: usize) -> Self {
-        Self { is_text: true, ..Self::new(true, max_value_bytes) }
+        Self { is_plain_text_mode: true, ..Self::new(true, max_value_bytes) }
     }
 
     /// Appends input.
@@ -120,8 +120,8 @@ impl ValueSplitter {
     }
 
     /// Returns the current line number.
-    pub fn line(&self) -> u64 {
-        self.line
+    pub fn line_number(&self) -> u64 {
+        self.line_number
     }
 
     /// Discards the current line.
@@ -133,33 +133,33 @@ impl ValueSplitter {
     pub fn next(&mut self) -> SplitResult {
         // Avoid parsing a long value from its start again for every small piece that arrives.
         let (buffered_len, scanned_len) = (self.buffer.len(), self.incomplete_len);
-        let should_retry =
+        let should_parse_again =
             self.is_eof || buffered_len >= 2 * scanned_len || self.buffer[scanned_len..].contains(&b'\n');
-        if !should_retry && buffered_len <= self.max_value_bytes {
+        if !should_parse_again && buffered_len <= self.max_value_bytes {
             return SplitResult::NeedMore;
         }
-        if self.is_text {
+        if self.is_plain_text_mode {
             return self.next_line();
         }
         loop {
-            let start = match self.seek_value() {
-                Ok(start) => start,
+            let value_start = match self.seek_value() {
+                Ok(value_start) => value_start,
                 Err(next) => return next,
             };
-            let is_array = self.array_state == ArrayState::Outside && self.buffer[start] == b'[';
+            let is_array = self.array_state == ArrayState::Outside && self.buffer[value_start] == b'[';
             let should_split = self
                 .split_arrays
-                .or_else(|| if is_array { self.should_split_array(start) } else { Some(false) });
+                .or_else(|| if is_array { self.should_split_array(value_start) } else { Some(false) });
             let Some(should_split) = should_split else { return self.need_more() };
             self.split_arrays = Some(should_split);
             if should_split && is_array {
                 self.is_line_delimited = Some(false);
-                self.discard(start + 1);
+                self.discard(value_start + 1);
                 self.array_state = ArrayState::Start;
                 continue;
             }
-            return match end_of_value(&self.buffer[start..]) {
-                Ok(end) => self.take_value(start, start + end),
+            return match end_of_value(&self.buffer[value_start..]) {
+                Ok(end) => self.take_value(value_start, value_start + end),
                 Err(error) if error.is_eof() && !self.is_eof => self.need_more(),
                 Err(_) => self.syntax_error(None),
             };
@@ -235,17 +235,17 @@ impl ValueSplitter {
 
     /// Returns the value at `start..end`, after checking what follows it.
     fn take_value(&mut self, start: usize, end: usize) -> SplitResult {
-        let trailing = &self.buffer[end..];
-        let whitespace_len = trailing.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
-        match (self.array_state, trailing.get(whitespace_len).copied()) {
+        let trailing_bytes = &self.buffer[end..];
+        let whitespace_len = trailing_bytes.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
+        match (self.array_state, trailing_bytes.get(whitespace_len).copied()) {
             (_, None) if !self.is_eof => self.need_more(),
             (ArrayState::Outside, None | Some(b'\n')) => {
-                let is_line = self.column == 0 && !self.buffer[..end].contains(&b'\n');
-                self.is_line_delimited = Some(is_line && self.is_line_delimited != Some(false));
+                let is_whole_line = self.column == 0 && !self.buffer[..end].contains(&b'\n');
+                self.is_line_delimited = Some(is_whole_line && self.is_line_delimited != Some(false));
                 // A value on its own line is returned unchanged, except for the line ending.
                 let line_ending_len =
-                    trailing[..whitespace_len].iter().rev().take_while(|byte| **byte == b'\r').count();
-                let text = if is_line { 0..end + whitespace_len - line_ending_len } else { start..end };
+                    trailing_bytes[..whitespace_len].iter().rev().take_while(|byte| **byte == b'\r').count();
+                let text = if is_whole_line { 0..end + whitespace_len - line_ending_len } else { start..end };
                 self.emit(text, end + whitespace_len)
             }
             // Objects and arrays need no separator, since some systems write them back to back.
@@ -262,12 +262,12 @@ impl ValueSplitter {
         }
     }
 
-    /// Returns the byte range `value` of the buffer as a value, and consumes the first `consumed_len` bytes.
-    fn emit(&mut self, value: std::ops::Range<usize>, consumed_len: usize) -> SplitResult {
-        let line = self.line;
+    /// Returns the bytes in `value_range` as the next value, and consumes the first `consumed_len` bytes of the buffer.
+    fn emit(&mut self, value_range: std::ops::Range<usize>, consumed_len: usize) -> SplitResult {
+        let line_number = self.line_number;
         self.track_position(consumed_len);
-        let text = self.buffer.split_to(consumed_len).freeze().slice(value);
-        SplitResult::Value(Value { line, text })
+        let text = self.buffer.split_to(consumed_len).freeze().slice(value_range);
+        SplitResult::Value(RawInputValue { line_number, text })
     }
 
     fn need_more(&mut self) -> SplitResult {
@@ -276,7 +276,7 @@ impl ValueSplitter {
                 "the JSON value is too large for an event: it exceeds {} bytes",
                 self.max_value_bytes
             );
-            return SplitResult::Invalid(SyntaxError { line: self.line, reason, is_line_delimited: false });
+            return SplitResult::Invalid(SyntaxError { line_number: self.line_number, reason, is_line_delimited: false });
         }
         self.incomplete_len = self.buffer.len();
         SplitResult::NeedMore
@@ -293,7 +293,8 @@ impl ValueSplitter {
         if is_in_last_line && !self.is_eof && self.buffer.len() <= self.max_value_bytes {
             return self.need_more();
         }
-        // In line-delimited input, report the error within the line itself instead of in the lines after it.
+        // If the input has one value per line, parse only the current line, so that the error does not point into a
+        // later line.
         let line_error = parse_error(&self.buffer[..self.line_end().unwrap_or(self.buffer.len())]);
         let is_truncated = line_error.as_ref().is_some_and(Error::is_eof);
         let is_line_delimited =
@@ -304,14 +305,14 @@ impl ValueSplitter {
             (None, None) => "invalid JSON".to_owned(),
             (None, Some(error)) => {
                 let (line_offset, column) = (error.line().saturating_sub(1), error.column());
-                let position = match line_offset {
+                let position_text = match line_offset {
                     0 => format!("column {}", self.column + column),
-                    _ => format!("line {}, column {column}", self.line + line_offset as u64),
+                    _ => format!("line {}, column {column}", self.line_number + line_offset as u64),
                 };
-                format!("invalid JSON: {} ({position})", json_error_reason(&error))
+                format!("invalid JSON: {} ({position_text})", json_error_reason(&error))
             }
         };
-        SplitResult::Invalid(SyntaxError { line: self.line, reason, is_line_delimited })
+        SplitResult::Invalid(SyntaxError { line_number: self.line_number, reason, is_line_delimited })
     }
 
     fn line_end(&self) -> Option<usize> {
@@ -325,9 +326,9 @@ impl ValueSplitter {
 
     /// Advances the line and column past bytes that are about to be consumed.
     fn track_position(&mut self, byte_count: usize) {
-        let consumed = &self.buffer[..byte_count];
-        self.line += consumed.iter().filter(|byte| **byte == b'\n').count() as u64;
-        self.column = match consumed.iter().rposition(|byte| *byte == b'\n') {
+        let consumed_bytes = &self.buffer[..byte_count];
+        self.line_number += consumed_bytes.iter().filter(|byte| **byte == b'\n').count() as u64;
+        self.column = match consumed_bytes.iter().rposition(|byte| *byte == b'\n') {
             Some(last_newline) => byte_count - last_newline - 1,
             None => self.column + byte_count,
         };

@@ -41,8 +41,8 @@ fn parse_start_time(text: &str) -> Result<Timestamp, String> {
 
 pub async fn run(args: Args) -> Outcome {
     let client = args.target.tenant_client(TenantName::system(), args.timeout)?;
-    let start = StartFrom::Time(args.since);
-    let options = ConsumerOptions { from: start, timeout: args.timeout, ..ConsumerOptions::default() };
+    let start_position = StartFrom::Time(args.since);
+    let options = ConsumerOptions { from: start_position, timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer(AUDIT_STREAM, options)?;
     let signals = Signals::listen()?;
     let mut call_tracker = CallTracker::default();
@@ -81,8 +81,8 @@ async fn read_history(
     let mut history = Vec::new();
     loop {
         let item = tokio::time::timeout(timeout, consumer.next()).await.map_err(|_| {
-            let message = "timed out reading the audit log, which may be incomplete in this region; check `meridian \
-             node list` for nodes that are down";
+            let message = "timed out reading the audit log; this region may not have all audit records. Run `meridian \
+             node list` to check for nodes that are down";
             Failure { exit: Exit::Unreachable, message: message.to_owned() }
         })?;
         match item? {
@@ -156,10 +156,10 @@ fn print_record(record: &AuditRecord, args: &Args) -> Result<(), Failure> {
 
 fn format_record(record: &AuditRecord) -> String {
     let event = &record.event;
-    // Method names are unique even without their service.
+    // Show only the RPC method name, which is unique even without its service name.
     let call = event.call.as_deref().map(|call| call.rsplit('.').next().unwrap_or(call));
-    let fields = [event.principal.as_deref(), event.from.as_deref(), call, event.on.as_deref()];
-    let [principal, source, call, resource] = fields.map(|text| escape(text.unwrap_or("-")));
+    let optional_columns = [event.principal.as_deref(), event.from.as_deref(), call, event.on.as_deref()];
+    let [principal, source, call, resource] = optional_columns.map(|text| escape(text.unwrap_or("-")));
     let mut outcome = escape(event.outcome.as_deref().unwrap_or("unknown"));
     if event.count > 1 {
         outcome += &format!(" ({} times)", human::count(event.count));
@@ -181,8 +181,8 @@ fn format_columns([time, principal, source, call, resource]: [&str; 5], outcome:
 mod tests {
     use super::*;
 
-    fn event(id: &str, stage: &str, time_ms: u64, extra: &str) -> Vec<u8> {
-        format!(r#"{{"id":"{id}","stage":"{stage}","time_ms":{time_ms},"principal":"user:ada"{extra}}}"#)
+    fn event(id: &str, stage: &str, time_ms: u64, extra_json_fields: &str) -> Vec<u8> {
+        format!(r#"{{"id":"{id}","stage":"{stage}","time_ms":{time_ms},"principal":"user:ada"{extra_json_fields}}}"#)
             .into()
     }
 
@@ -192,10 +192,10 @@ mod tests {
         assert_eq!(call_tracker.apply(&event("a", "requested", 1000, "")), None);
         assert_eq!(call_tracker.apply(&event("b", "requested", 2000, "")), None);
         assert_eq!(call_tracker.apply(b"nothing that this build knows"), None);
-        let completed = event("a", "completed", 9000, r#","outcome":"OK""#);
-        let record = call_tracker.apply(&completed).unwrap();
-        assert_eq!((record.started_ms, record.json.as_bytes()), (1000, &completed[..]));
-        for duplicate in [event("a", "requested", 1000, ""), completed] {
+        let completion_event = event("a", "completed", 9000, r#","outcome":"OK""#);
+        let record = call_tracker.apply(&completion_event).unwrap();
+        assert_eq!((record.started_ms, record.json.as_bytes()), (1000, &completion_event[..]));
+        for duplicate in [event("a", "requested", 1000, ""), completion_event] {
             assert_eq!(call_tracker.apply(&duplicate), None, "a duplicate is ignored");
         }
         let unfinished_ids: Vec<String> =
@@ -210,10 +210,10 @@ mod tests {
 
     #[test]
     fn formats_record_as_one_escaped_line() {
-        let extra = r#","from":"10.0.0.7:5","call":"StreamService.CreateStream","on":"default/o\n\u001b[2J\u202e\"é",
+        let extra_json_fields = r#","from":"10.0.0.7:5","call":"StreamService.CreateStream","on":"default/o\n\u001b[2J\u202e\"é",
             "outcome":"OK","details":{"partitions":4},"count":1200"#;
         let record =
-            CallTracker::default().apply(&event("a", "completed", 1_709_553_600_000, extra)).unwrap();
+            CallTracker::default().apply(&event("a", "completed", 1_709_553_600_000, extra_json_fields)).unwrap();
         let cells: Vec<String> =
             format_record(&record).split("  ").map(|cell| cell.trim().to_owned()).collect();
         let cells: Vec<&str> = cells.iter().map(String::as_str).filter(|cell| !cell.is_empty()).collect();

@@ -10,7 +10,7 @@ use meridian_node::certificates::{self, AuthorityDir, IssuedCertificate};
 use meridian_node::config::TlsSection;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output, timestamp};
-use meridian_tls::{CertificateNames, NodeName, Subject};
+use meridian_tls::{CertificateNames, NodeName, CertificateSubject};
 use meridian_types::{ClusterUuid, NodeId};
 use serde::Deserialize;
 
@@ -148,11 +148,11 @@ pub fn run(command: Command) -> Outcome {
         Command::Issue(Issue::Node(args)) => issue_nodes(&args),
         Command::Issue(Issue::Server(Server { hosts, signing })) => {
             let name = format!("server-{}", hosts.first().map(String::as_str).unwrap_or_default());
-            issue_certificate(&signing, &Subject::Server(hosts), &name)?;
+            issue_certificate(&signing, &CertificateSubject::Server(hosts), &name)?;
             Ok(Exit::Ok)
         }
-        Command::Issue(Issue::User(args)) => issue_principal(&args, "user", Subject::User),
-        Command::Issue(Issue::Service(args)) => issue_principal(&args, "service", Subject::Service),
+        Command::Issue(Issue::User(args)) => issue_principal(&args, "user", CertificateSubject::User),
+        Command::Issue(Issue::Service(args)) => issue_principal(&args, "service", CertificateSubject::Service),
         Command::Revoke(args) => revoke(&args),
         Command::Show(args) => show(&args),
     }
@@ -171,8 +171,8 @@ impl CaDirArgs {
 
     /// Prints how to revoke replaced certificates, and warns if the CA's expiry shortened the new certificates'
     /// validity.
-    fn print_renewal_notes(&self, issued: &[IssuedCertificate]) {
-        let replaced_serials = issued.iter().filter_map(|issued| issued.replaced_certificate.as_ref());
+    fn print_renewal_notes(&self, issued_certificates: &[IssuedCertificate]) {
+        let replaced_serials = issued_certificates.iter().filter_map(|issued_certificates| issued_certificates.replaced_certificate.as_ref());
         let replaced_serials: Vec<String> = replaced_serials.map(CertificateNames::serial_text).collect();
         if !replaced_serials.is_empty() {
             let dir = match self.dir.as_path() == Path::new(DEFAULT_CA_DIR) {
@@ -185,7 +185,7 @@ impl CaDirArgs {
                 replaced_serials.join(" ")
             );
         }
-        if let Some(expiry) = issued.iter().find_map(|issued| issued.capped_expiry) {
+        if let Some(expiry) = issued_certificates.iter().find_map(|issued_certificates| issued_certificates.capped_expiry) {
             eprintln!(
                 "the new certificates are valid only until {}, because the CA expires then",
                 timestamp::format_utc(unix_millis(expiry))
@@ -304,7 +304,7 @@ fn issue_nodes(args: &Node) -> Outcome {
         }
     };
     let authority = args.signing.ca.open()?;
-    let mut issued = Vec::new();
+    let mut issued_certificates = Vec::new();
     for NodeCertificateRequest { node, mut hosts } in requests {
         hosts.extend(args.host.iter().cloned());
         let summary =
@@ -315,7 +315,7 @@ fn issue_nodes(args: &Node) -> Outcome {
             }
         }
         let node_dir = args.signing.ca.dir.join(format!("node-{}", node.node));
-        issued.extend(authority.issue_node(node, hosts, args.signing.valid_for, &node_dir)?);
+        issued_certificates.extend(authority.issue_node(node, hosts, args.signing.valid_for, &node_dir)?);
         for file in [authority.certificate_path(), authority.crl_path()] {
             let destination = node_dir.join(file.file_name().unwrap_or_default());
             std::fs::copy(&file, &destination)
@@ -323,10 +323,10 @@ fn issue_nodes(args: &Node) -> Outcome {
         }
         eprintln!("{}: {summary}", node_dir.display());
     }
-    args.signing.ca.print_renewal_notes(&issued);
+    args.signing.ca.print_renewal_notes(&issued_certificates);
     eprintln!(
-        "copy each directory to its node, next to node.toml, and name the copy `{NODE_TLS_DIR}`. Make the copy \
-         readable only by the node's user. Then add this to node.toml:"
+        "copy each node's certificate directory to that node, as a directory named `{NODE_TLS_DIR}` next \
+         to node.toml. Make the directory readable only by the node's user. Then add this to node.toml:"
     );
     output::text(&format!("\n[tls]\n{}", tls_section()?))?;
     Ok(Exit::Ok)
@@ -338,33 +338,33 @@ fn tls_section() -> Result<String, Failure> {
         |section: &TlsSection| toml::to_string(section).map_err(|error| Failure::input(error.to_string()));
     let configured_toml =
         to_toml(&certificates::tls_section(Path::new(NODE_TLS_DIR), Path::new(NODE_TLS_DIR)))?;
-    let defaults = to_toml(&TlsSection::default())?;
-    let lines = configured_toml.lines().filter(|line| !defaults.lines().any(|defaults| defaults == *line));
-    Ok(lines.map(|line| format!("{line}\n")).collect())
+    let default_toml = to_toml(&TlsSection::default())?;
+    let non_default_lines = configured_toml.lines().filter(|line| !default_toml.lines().any(|default_toml| default_toml == *line));
+    Ok(non_default_lines.map(|line| format!("{line}\n")).collect())
 }
 
 /// Issues one certificate, and prints and returns the paths of the certificate and its key.
 fn issue_certificate(
     signing: &SigningArgs,
-    subject: &Subject,
+    subject: &CertificateSubject,
     name: &str,
 ) -> Result<(PathBuf, PathBuf), Failure> {
     let authority = signing.ca.open()?;
-    let issued = authority.issue(subject, signing.valid_for, name)?;
-    let files = issued.files.clone();
+    let issued_certificates = authority.issue(subject, signing.valid_for, name)?;
+    let files = issued_certificates.files.clone();
     let (certificate, key) = (files.certificate.unwrap_or_default(), files.key.unwrap_or_default());
     eprintln!("{}: certificate", certificate.display());
     eprintln!("{}: private key, readable only by you", key.display());
-    signing.ca.print_renewal_notes(&[issued]);
+    signing.ca.print_renewal_notes(&[issued_certificates]);
     Ok((certificate, key))
 }
 
-fn issue_principal(args: &PrincipalArgs, kind: &str, subject: fn(String) -> Subject) -> Outcome {
-    let name = args.name.strip_prefix(&format!("{kind}:")).unwrap_or(&args.name);
+fn issue_principal(args: &PrincipalArgs, principal_kind: &str, to_subject: fn(String) -> CertificateSubject) -> Outcome {
+    let name = args.name.strip_prefix(&format!("{principal_kind}:")).unwrap_or(&args.name);
     let principal =
-        PrincipalName::new(format!("{kind}:{name}")).map_err(|error| Failure::input(error.to_string()))?;
+        PrincipalName::new(format!("{principal_kind}:{name}")).map_err(|error| Failure::input(error.to_string()))?;
     let (certificate, key) =
-        issue_certificate(&args.signing, &subject(name.to_owned()), &format!("{kind}-{name}"))?;
+        issue_certificate(&args.signing, &to_subject(name.to_owned()), &format!("{principal_kind}-{name}"))?;
     eprintln!(
         "to authenticate as {}, use --tls-cert {} --tls-key {}",
         principal.as_str(),
@@ -390,30 +390,30 @@ fn revoke(args: &Revoke) -> Outcome {
 
 fn show(args: &Show) -> Outcome {
     for file in &args.files {
-        let names = CertificateNames::from_file(file)?;
-        let (valid_from_ms, valid_until_ms) = (unix_millis(names.not_before), unix_millis(names.not_after));
-        let is_revoked = || certificates::is_revoked(file, &names);
-        let state = if is_revoked() { "revoked" } else { validity_state(&names, SystemTime::now()) };
+        let certificate_names = CertificateNames::from_file(file)?;
+        let (valid_from_ms, valid_until_ms) = (unix_millis(certificate_names.not_before), unix_millis(certificate_names.not_after));
+        let is_revoked = || certificates::is_revoked(file, &certificate_names);
+        let validity_status = if is_revoked() { "revoked" } else { validity_state(&certificate_names, SystemTime::now()) };
         if args.json {
             output::json(&serde_json::json!({
                 "file": file,
-                "for": names.to_string(),
-                "uris": names.uris,
-                "dns": names.dns_names,
-                "ips": names.ips,
-                "serial": names.serial_text(),
+                "for": certificate_names.to_string(),
+                "uris": certificate_names.uris,
+                "dns": certificate_names.dns_names,
+                "ips": certificate_names.ips,
+                "serial": certificate_names.serial_text(),
                 "not_before_ms": valid_from_ms,
                 "not_after_ms": valid_until_ms,
-                "state": state,
+                "state": validity_status,
             }))?;
             continue;
         }
         output::line(format_args!(
-            "{}: {names}, {state}, from {} until {}, serial number {}",
+            "{}: {certificate_names}, {validity_status}, from {} until {}, serial number {}",
             file.display(),
             timestamp::format_utc(valid_from_ms),
             timestamp::format_utc(valid_until_ms),
-            names.serial_text()
+            certificate_names.serial_text()
         ))?;
     }
     Ok(Exit::Ok)
@@ -501,8 +501,8 @@ mod tests {
         assert!(dir.join("node-3/ca.crt").exists() && dir.join("node-3/ca.crl").exists());
 
         let (billing, day) = (names("service-billing.crt"), Duration::from_secs(24 * 3600));
-        let states = [billing.not_before - day, billing.not_before + day, billing.not_after + day];
-        assert_eq!(states.map(|time| validity_state(&billing, time)), ["not valid yet", "valid", "expired"]);
+        let times_to_check = [billing.not_before - day, billing.not_before + day, billing.not_after + day];
+        assert_eq!(times_to_check.map(|time| validity_state(&billing, time)), ["not valid yet", "valid", "expired"]);
 
         let original_crl = std::fs::read(dir.join("ca.crl")).unwrap();
         let certificate = dir.join("service-billing.crt");

@@ -12,7 +12,7 @@ const SIZING_MANUAL_LINK: &str = "docs/operate/sizing.md#memory-and-open-files";
 
 pub fn check_open_files(facts: &ClusterFacts) -> Vec<Finding> {
     let check_node = |node: &NodeFacts| {
-        let condition = node.condition()?;
+        let condition = node.runtime_condition()?;
         let (open_files, open_file_limit) = (condition.open_files?, condition.most_open_files?);
         let used_percent = open_files.saturating_mul(100) / open_file_limit.max(1);
         let message = format!(
@@ -25,7 +25,7 @@ pub fn check_open_files(facts: &ClusterFacts) -> Vec<Finding> {
             threshold_verdict(used_percent, OPEN_FILES_WARNING_PERCENT, OPEN_FILES_PROBLEM_PERCENT),
             message,
         );
-        let finding = finding.at_node(&node.info.region, node.info.id);
+        let finding = finding.at_node(&node.topology_entry.region, node.topology_entry.id);
         let finding = finding.with_measurement(
             open_files as f64,
             open_file_limit as f64 * OPEN_FILES_WARNING_PERCENT as f64 / 100.0,
@@ -38,7 +38,7 @@ pub fn check_open_files(facts: &ClusterFacts) -> Vec<Finding> {
 
 pub fn check_memory(facts: &ClusterFacts) -> Vec<Finding> {
     let check_node = |node: &NodeFacts| {
-        let condition = node.condition()?;
+        let condition = node.runtime_condition()?;
         let (max_usage_bytes, available_bytes) = (condition.memory_bound_bytes?, condition.memory_bytes?);
         let verdict = if max_usage_bytes > available_bytes { Verdict::Warning } else { Verdict::Ok };
         let message = format!(
@@ -46,10 +46,10 @@ pub fn check_memory(facts: &ClusterFacts) -> Vec<Finding> {
             human::bytes(max_usage_bytes),
             human::bytes(available_bytes)
         );
-        let finding = Finding::new(Check::Memory, verdict, message).at_node(&node.info.region, node.info.id);
+        let finding = Finding::new(Check::Memory, verdict, message).at_node(&node.topology_entry.region, node.topology_entry.id);
         let finding = finding.with_measurement(max_usage_bytes as f64, available_bytes as f64, "bytes");
         Some(finding.with_advice(
-            "Lower limits.connections and related limits, or the node may run out of memory under load",
+            "Lower limits.connections and related limits. Otherwise the node may run out of memory under load",
             SIZING_MANUAL_LINK,
         ))
     };

@@ -42,15 +42,15 @@ fn check_node_count(facts: &ClusterFacts, region: &str) -> Finding {
             (Verdict::Warning, "only two nodes: a majority needs both, so no failure is tolerated".to_owned())
         }
         _ => {
-            let even_note = if node_count.is_multiple_of(2) {
-                " (one node fewer would tolerate as many failures)"
+            let even_count_note = if node_count.is_multiple_of(2) {
+                " (the same as with one node fewer)"
             } else {
                 ""
             };
             (
                 Verdict::Ok,
                 format!(
-                    "{node_count} nodes, of which {} can fail at the same time{even_note}",
+                    "{node_count} nodes, of which {} can fail at the same time{even_count_note}",
                     (node_count - 1) / 2
                 ),
             )
@@ -65,26 +65,26 @@ fn check_node_count(facts: &ClusterFacts, region: &str) -> Finding {
 /// Checks the region's replication factor. Skipped below three nodes, which `check_node_count` already reports.
 fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
     let nodes = facts.nodes_in_service(region).count();
-    let replication = facts.region(region)?.topology.replication as usize;
-    let replicas = replication.min(nodes);
-    if nodes < 3 || replication == 0 {
+    let replication_factor = facts.region(region)?.topology.replication as usize;
+    let replica_count = replication_factor.min(nodes);
+    if nodes < 3 || replication_factor == 0 {
         return None;
     }
-    let (verdict, message) = match replicas {
+    let (verdict, message) = match replica_count {
         1 => (Verdict::Problem, "one replica per shard: no node failure is tolerated".to_owned()),
         2 => (
             Verdict::Warning,
             "two replicas per shard: a majority needs both, so no failure is tolerated".to_owned(),
         ),
-        even_count if even_count.is_multiple_of(2) => {
-            let odd_count = even_count - 1;
+        even_replica_count if even_replica_count.is_multiple_of(2) => {
+            let odd_replica_count = even_replica_count - 1;
             (
                 Verdict::Warning,
-                format!("{even_count} replicas per shard tolerate no more failures than {odd_count}"),
+                format!("{even_replica_count} replicas per shard tolerate no more failures than {odd_replica_count}"),
             )
         }
-        odd_count => {
-            (Verdict::Ok, format!("{odd_count} replicas per shard, of which {} can fail", odd_count / 2))
+        odd_replica_count => {
+            (Verdict::Ok, format!("{odd_replica_count} replicas per shard, of which {} can fail", odd_replica_count / 2))
         }
     };
     let finding = Finding::new(Check::Quorum, verdict, message).in_region(region);
@@ -97,9 +97,9 @@ fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
 /// Warns if several nodes of a region run on the same host.
 fn check_shared_hosts(facts: &ClusterFacts, region: &str) -> Option<Finding> {
     let mut nodes_by_host: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
-    for NodeFacts { info, .. } in facts.nodes_in_service(region).filter(|node| !node.info.endpoint.is_empty())
+    for NodeFacts { topology_entry, .. } in facts.nodes_in_service(region).filter(|node| !node.topology_entry.endpoint.is_empty())
     {
-        nodes_by_host.entry(host_or_address(&info.endpoint)).or_default().push(info.id);
+        nodes_by_host.entry(host_or_address(&topology_entry.endpoint)).or_default().push(topology_entry.id);
     }
     let (host, nodes) = nodes_by_host.into_iter().find(|(_, nodes)| nodes.len() > 1)?;
     let message =
@@ -121,12 +121,13 @@ fn check_catalog(facts: &ClusterFacts) -> Option<Finding> {
         let message = "the cluster has only one region, so no data is mirrored";
         let finding = Finding::new(Check::Quorum, Verdict::Warning, message);
         return Some(finding.with_advice(
-            "Regions are fixed when a cluster is bootstrapped; use three to tolerate the loss of one",
+            "To tolerate the loss of a region, bootstrap a cluster with three regions. Regions cannot be \
+             added later",
             SETTINGS_MANUAL_LINK,
         ));
     }
     let voters_in_region = |region: &str| {
-        facts.nodes.iter().filter(|node| node.info.region == region && voters.contains(&node.info.id)).count()
+        facts.nodes.iter().filter(|node| node.topology_entry.region == region && voters.contains(&node.topology_entry.id)).count()
     };
     let regions = facts.overview.regions.iter().map(|region| region.name.as_str());
     let critical_regions: Vec<&str> =

@@ -13,7 +13,7 @@ pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
     let mut nodes_by_version: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for node in &facts.nodes {
         if let Some(usage) = node.report().and_then(|report| report.response.usage.as_ref()) {
-            nodes_by_version.entry(&usage.version).or_default().push(node.info.id);
+            nodes_by_version.entry(&usage.version).or_default().push(node.topology_entry.id);
         }
     }
     let (verdict, message) = match nodes_by_version.keys().next() {
@@ -22,10 +22,10 @@ pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
             (Verdict::Ok, format!("all nodes run version {only_version}"))
         }
         Some(_) => {
-            let entries = nodes_by_version
+            let version_descriptions = nodes_by_version
                 .iter()
                 .map(|(version, nodes)| format!("{version} on {}", facts.node_names.labels(nodes)));
-            (Verdict::Warning, format!("versions differ: {}", entries.collect::<Vec<_>>().join("; ")))
+            (Verdict::Warning, format!("versions differ: {}", version_descriptions.collect::<Vec<_>>().join("; ")))
         }
     };
     let finding = Finding::new(Check::Versions, verdict, message);
@@ -37,11 +37,11 @@ pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
 
 /// Reports outdated nodes that stop the cluster from moving to a higher feature level.
 fn check_feature_level(facts: &ClusterFacts) -> Option<Finding> {
-    let levels =
-        || facts.nodes.iter().filter_map(|node| Some((node.info.id, node.condition()?.max_feature_level)));
-    let highest_level = levels().map(|(_, level)| level).max()?;
+    let node_feature_levels =
+        || facts.nodes.iter().filter_map(|node| Some((node.topology_entry.id, node.runtime_condition()?.max_feature_level)));
+    let highest_level = node_feature_levels().map(|(_, level)| level).max()?;
     let outdated_nodes: Vec<u32> =
-        levels().filter(|(_, level)| *level < highest_level).map(|(node, _)| node).collect();
+        node_feature_levels().filter(|(_, level)| *level < highest_level).map(|(node, _)| node).collect();
     if outdated_nodes.is_empty() {
         return None;
     }
@@ -68,7 +68,7 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
 /// Checks that all nodes of a region have the same `[placement]` settings.
 fn check_placement(facts: &ClusterFacts, region: &str) -> Option<Finding> {
     let mut nodes =
-        facts.nodes_in_service(region).filter_map(|node| Some((node.info.id, &node.settings()?.placement)));
+        facts.nodes_in_service(region).filter_map(|node| Some((node.topology_entry.id, &node.settings()?.placement)));
     let (first_node_id, placement) = nodes.next()?;
     let differing_node = nodes.find(|(_, differing_node)| *differing_node != placement);
     let (verdict, message) = match differing_node {
@@ -90,9 +90,9 @@ fn check_simulated_wan(node: &NodeFacts) -> Option<Finding> {
     let finding = || {
         let message = "the [wan] section adds simulated latency between regions";
         let finding =
-            Finding::new(Check::Settings, Verdict::Problem, message).at_node(&node.info.region, node.info.id);
+            Finding::new(Check::Settings, Verdict::Problem, message).at_node(&node.topology_entry.region, node.topology_entry.id);
         finding.with_advice(
-            "Remove the section; it is only for local clusters",
+            "Remove the [wan] section from the node's configuration; it is only for local clusters",
             "docs/reference/configuration.md",
         )
     };
@@ -102,8 +102,8 @@ fn check_simulated_wan(node: &NodeFacts) -> Option<Finding> {
 /// Checks that the node's election timeout is long enough for the slowest link between regions.
 fn check_election_timeout(facts: &ClusterFacts, node: &NodeFacts) -> Option<Finding> {
     let configured_timeout = node.settings()?.raft.election_min;
-    let links = facts.overview.links.iter().filter_map(|link| link.link.as_ref()?.round_trip_us);
-    let max_round_trip = Duration::from_micros(links.max()?);
+    let round_trips_us = facts.overview.links.iter().filter_map(|link| link.link.as_ref()?.round_trip_us);
+    let max_round_trip = Duration::from_micros(round_trips_us.max()?);
     let required_timeout: Span = RaftSection::min_election_timeout(max_round_trip);
     let to_seconds = |span: Span| Duration::from(span).as_secs_f64();
     let (verdict, message) = if configured_timeout < required_timeout {
@@ -119,7 +119,7 @@ fn check_election_timeout(facts: &ClusterFacts, node: &NodeFacts) -> Option<Find
             format!("raft.election_min is {configured_timeout}; at least {required_timeout} is required"),
         )
     };
-    let finding = Finding::new(Check::Settings, verdict, message).at_node(&node.info.region, node.info.id);
+    let finding = Finding::new(Check::Settings, verdict, message).at_node(&node.topology_entry.region, node.topology_entry.id);
     let finding =
         finding.with_measurement(to_seconds(configured_timeout), to_seconds(required_timeout), "seconds");
     Some(finding.with_advice(

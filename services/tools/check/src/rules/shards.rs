@@ -18,7 +18,7 @@ fn check_region(facts: &ClusterFacts, region: &RegionFacts) -> Finding {
         facts.nodes_in_service(&region.name).count().min(region.topology.replication as usize);
     let leaderless_count = count_shards(&|shard| shard.leader.is_none());
     let damaged_count = count_shards(&|shard| shard.damaged);
-    let under_replicated =
+    let under_replicated_count =
         count_shards(&|shard| !shard.members.is_empty() && shard.members.len() < expected_replicas);
     let new_finding =
         |verdict, message| Finding::new(Check::Shards, verdict, message).in_region(&region.name);
@@ -41,15 +41,15 @@ fn check_region(facts: &ClusterFacts, region: &RegionFacts) -> Finding {
                 "Make sure that all nodes are running; the logs are repaired from other replicas",
                 "docs/operate/failures.md#data-is-damaged",
             )
-    } else if under_replicated > 0 {
+    } else if under_replicated_count > 0 {
         let message = format!(
             "{} with fewer than {expected_replicas} replicas",
-            human::pluralise(under_replicated, "shard")
+            human::pluralise(under_replicated_count, "shard")
         );
         new_finding(Verdict::Warning, message)
-            .with_measurement(under_replicated as f64, 1.0, "shards")
+            .with_measurement(under_replicated_count as f64, 1.0, "shards")
             .with_advice(
-                "Follow the progress of the missing replicas with `meridian shard list`",
+                "Run `meridian shard list` to see whether the missing replicas have been added",
                 "docs/operate/nodes.md#rebalance-shards",
             )
     } else {

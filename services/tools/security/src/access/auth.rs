@@ -20,7 +20,7 @@ pub enum Command {
     Whoami(WhoAmI),
     /// Check whether you or another principal have a permission. Exits with code 1 if the permission is denied.
     #[command(visible_alias = "can-i")]
-    Can(Can),
+    Can(CheckPermissionArgs),
     /// Recover access after all API keys with the owner role are lost. Run this command on a founder node; it writes a
     /// new owner API key to the node's data directory.
     #[command(visible_alias = "recover-owner")]
@@ -39,8 +39,8 @@ pub struct WhoAmI {
 
 /// Arguments for `auth can`.
 #[derive(Debug, Args)]
-pub struct Can {
-    #[arg(help = format!("Permission to check: {}", human::one_of(Permission::ALL.iter().map(|one| one.as_str()))))]
+pub struct CheckPermissionArgs {
+    #[arg(help = format!("Permission to check: {}", human::join_with_or(Permission::ALL.iter().map(|one| one.as_str()))))]
     permission: Permission,
     /// Resource to check: STREAM, STREAM@GROUP, PREFIX*, TENANT/STREAM, TENANT/* or cluster.
     resource: String,
@@ -80,38 +80,38 @@ pub async fn run(command: Command) -> Outcome {
 
 async fn who_am_i(args: WhoAmI) -> Outcome {
     let identity = args.connection.admin()?.who_am_i().await?;
-    let non_empty = |text: String| (!text.is_empty()).then_some(text);
-    let non_zero = |ms: u64| (ms > 0).then_some(ms);
-    let row = IdentityRow {
-        principal: non_empty(identity.principal),
-        api_key: non_empty(identity.api_key_id),
-        expires_at_ms: non_zero(identity.api_key_expires_at_ms),
-        certificate_expires_at_ms: non_zero(identity.certificate_expires_at_ms),
+    let none_if_empty = |text: String| (!text.is_empty()).then_some(text);
+    let none_if_zero = |ms: u64| (ms > 0).then_some(ms);
+    let identity_row = IdentityRow {
+        principal: none_if_empty(identity.principal),
+        api_key: none_if_empty(identity.api_key_id),
+        expires_at_ms: none_if_zero(identity.api_key_expires_at_ms),
+        certificate_expires_at_ms: none_if_zero(identity.certificate_expires_at_ms),
         grants: identity.grants.into_iter().map(Into::into).collect(),
-        tenant: non_empty(identity.tenant),
+        tenant: none_if_empty(identity.tenant),
     };
     if args.json {
-        output::json(&row)?;
+        output::json(&identity_row)?;
         return Ok(Exit::Ok);
     }
-    let Some(principal) = row.principal else {
+    let Some(principal) = identity_row.principal else {
         output::line("anonymous: authentication is disabled on this cluster")?;
         return Ok(Exit::Ok);
     };
     output::line(&principal)?;
-    if let Some(key) = row.api_key {
-        let expiry = row.expires_at_ms.map_or("does not expire".to_owned(), |expiry| {
+    if let Some(key) = identity_row.api_key {
+        let expiry = identity_row.expires_at_ms.map_or("does not expire".to_owned(), |expiry| {
             format!("expires {}", timestamp::format_utc(expiry))
         });
         output::line(format_args!("API key {key}, {expiry}"))?;
     }
-    if let Some(expiry) = row.certificate_expires_at_ms {
+    if let Some(expiry) = identity_row.certificate_expires_at_ms {
         output::line(format_args!("certificate, expires {}", timestamp::format_utc(expiry)))?;
     }
-    for grant in &row.grants {
+    for grant in &identity_row.grants {
         output::line(format_args!("{} on {}", grant.role, grant.resource))?;
     }
-    if let Some(tenant) = row.tenant {
+    if let Some(tenant) = identity_row.tenant {
         output::line(format_args!("tenant {tenant}"))?;
     } else {
         eprintln!(
@@ -122,7 +122,7 @@ async fn who_am_i(args: WhoAmI) -> Outcome {
     Ok(Exit::Ok)
 }
 
-async fn check_permission(args: Can) -> Outcome {
+async fn check_permission(args: CheckPermissionArgs) -> Outcome {
     let (admin, resource) =
         (args.connection.admin()?, args.connection.qualified_resource(&args.resource).await?);
     let response = admin.check_access(args.principal.as_deref(), args.permission.as_str(), &resource).await?;
@@ -139,7 +139,8 @@ fn create_owner_key(args: &NewOwner) -> Outcome {
     data_dir::read_identity(&config).map_err(|error| Failure::input(error.to_string()))?;
     if !config.is_founder() {
         return Err(Failure::input(format!(
-            "node {} is not a founder; run this command on a node that is listed in cluster.founders",
+            "cannot create an owner API key: node {} is not a founder; run this command on a node that \
+             is listed in cluster.founders",
             config.node.id
         )));
     }

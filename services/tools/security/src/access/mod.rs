@@ -55,25 +55,25 @@ impl ConnectionArgs {
     }
 
     /// Qualifies a stream, group or prefix with the current tenant. `cluster` and `TENANT/…` are returned unchanged.
-    async fn qualified_resource(&self, text: &str) -> Result<String, Failure> {
-        qualify_resource(&self.target.any_region_client(self.timeout)?.tenant().await?, text)
+    async fn qualified_resource(&self, resource: &str) -> Result<String, Failure> {
+        qualify_resource(&self.target.any_region_client(self.timeout)?.tenant().await?, resource)
     }
 }
 
-/// Prefixes a resource name with `tenant`. Rejects likely typos of `cluster`, because a stream need not exist yet and
-/// the typo would silently be taken as a stream name.
-fn qualify_resource(tenant: &TenantName, text: &str) -> Result<String, Failure> {
-    if text == CLUSTER_RESOURCE || text.contains('/') {
-        return Ok(text.to_owned());
+/// Prefixes a resource name with `tenant`. Rejects likely typos of `cluster`, which would otherwise be accepted as the
+/// name of a stream that does not exist yet.
+fn qualify_resource(tenant: &TenantName, resource: &str) -> Result<String, Failure> {
+    if resource == CLUSTER_RESOURCE || resource.contains('/') {
+        return Ok(resource.to_owned());
     }
-    let qualified = format!("{tenant}/{text}");
-    if suggest::is_typo(text, CLUSTER_RESOURCE) {
+    let qualified_name = format!("{tenant}/{resource}");
+    if suggest::is_typo(resource, CLUSTER_RESOURCE) {
         return Err(Failure::input(format!(
-            "did you mean {CLUSTER_RESOURCE}? Write {CLUSTER_RESOURCE} for the whole cluster, or {qualified} \
-             for a stream named {text}"
+            "ambiguous resource name: did you mean {CLUSTER_RESOURCE}? Write {CLUSTER_RESOURCE} for the \
+             whole cluster, or {qualified_name} for a stream named {resource}"
         )));
     }
-    Ok(qualified)
+    Ok(qualified_name)
 }
 
 /// Adds the `service:` prefix to a name that has no kind.
@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn qualifies_short_names() {
         let tenant = TenantName::default();
-        for (text, qualified) in [
+        for (text, qualified_name) in [
             ("orders", "default/orders"),
             ("orders.*", "default/orders.*"),
             ("orders@billing", "default/orders@billing"),
@@ -115,7 +115,7 @@ mod tests {
             ("shop/orders", "shop/orders"),
             ("cluster", "cluster"),
         ] {
-            assert_eq!(qualify_resource(&tenant, text).unwrap(), qualified);
+            assert_eq!(qualify_resource(&tenant, text).unwrap(), qualified_name);
         }
         let message = qualify_resource(&tenant, "clustr").unwrap_err().message;
         assert!(message.contains("mean cluster?") && message.contains("default/clustr"), "{message}");

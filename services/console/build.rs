@@ -15,15 +15,15 @@ use xxhash_rust::xxh3::xxh3_128;
 fn main() -> Result<(), Box<dyn Error>> {
     // Read the variable at run time rather than with `env!`, because a shared target directory may contain a build
     // script that another checkout compiled.
-    let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?);
+    let crate_dir = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?);
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
-    let (web, dist) = (root.join("web"), root.join("web/dist"));
+    let (web, dist) = (crate_dir.join("web"), crate_dir.join("web/dist"));
     // Cargo reruns the script on every build if a watched path is missing, so watch the nearest directory that exists.
     let watched_dir =
-        [&dist, &web, &root].into_iter().find(|assets_dir| assets_dir.is_dir()).unwrap_or(&root);
+        [&dist, &web, &crate_dir].into_iter().find(|assets_dir| assets_dir.is_dir()).unwrap_or(&crate_dir);
     println!("cargo:rerun-if-changed={}", watched_dir.display());
 
-    let assets_dir = if dist.join("index.html").is_file() { dist } else { root.join("without") };
+    let assets_dir = if dist.join("index.html").is_file() { dist } else { crate_dir.join("without") };
     let mut files = Vec::new();
     collect_files(&assets_dir, &mut files)?;
     files.sort();
@@ -34,19 +34,20 @@ fn main() -> Result<(), Box<dyn Error>> {
         gzip.write_all(&bytes)?;
         let gzip = gzip.finish()?;
         fs::write(out_dir.join(format!("{index}")), &bytes)?;
-        let include_code = |name: String| format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{name}\"))");
+        let generate_include =
+            |name: String| format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{name}\"))");
         let gzip_code = if gzip.len() < bytes.len() {
             fs::write(out_dir.join(format!("{index}.gz")), &gzip)?;
-            format!("Some({})", include_code(format!("{index}.gz")))
+            format!("Some({})", generate_include(format!("{index}.gz")))
         } else {
             "None".to_owned()
         };
         let name = file.strip_prefix(&assets_dir)?.to_str().ok_or("a file's name is not UTF-8")?;
         let (path, hash) = (format!("/{name}"), format!("{:032x}", xxh3_128(&bytes)));
-        let plain_code = include_code(index.to_string());
+        let uncompressed_code = generate_include(index.to_string());
         writeln!(
             table_code,
-            "File {{ path: {path:?}, hash: {hash:?}, plain: {plain_code}, gzip: {gzip_code} }},"
+            "File {{ path: {path:?}, hash: {hash:?}, plain: {uncompressed_code}, gzip: {gzip_code} }},"
         )?;
     }
     fs::write(out_dir.join("files.rs"), table_code + "]")?;

@@ -20,7 +20,7 @@ pub fn measure(scale: WorkloadScale) -> Vec<Figure> {
         RefillClock::new(RateShare::compute(RATE_LIMIT_PER_SEC, 0.0, &[], 1), Duration::ZERO),
     );
     let decide = |counter: &RateCounter, refill_clock: &RefillClock, now| {
-        if black_box(refill_clock.throttle(counter.mark(), now)).is_none() {
+        if black_box(refill_clock.throttle(counter.snapshot(), now)).is_none() {
             counter.consume(refill_clock, now, 1024);
         }
     };

@@ -189,7 +189,7 @@ pub fn measure(scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let month: Month = "2026-01".parse().map_err(to_error)?;
     let tenants = scale.count(10_000);
     let (streams, days, mut builder) =
-        (tenants * STREAMS_PER_TENANT, month.length() as u64, LedgerBuilder::default());
+        (tenants * STREAMS_PER_TENANT, month.day_count() as u64, LedgerBuilder::default());
     builder.apply_initial_facts(month.start().0, streams)?;
     for hour in 0..days * 24 {
         builder.apply_hour(month.start(), hour, streams)?;

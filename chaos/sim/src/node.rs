@@ -6,10 +6,10 @@ use std::sync::Arc;
 use meridian_metadata::catalog::Catalog;
 use meridian_metadata::driver::Heartbeat;
 use meridian_metadata::placement::Placement;
-use meridian_mirror::{ConnectionId, Connections, DurableMarks, Feed};
+use meridian_mirror::{ConnectionId, DurableMarks, Feed, LinkConnections};
 use meridian_shard::checkpoint_queue::CheckpointQueue;
 use meridian_shard::{
-    LogPoint, OpenPlan, ReadError, Reader, Recovery, Replica, ShardKind, ShardTotals, frame_effects,
+    LogPoint, OpenPlan, ReadError, Reader, RecoveredState, Replica, ShardKind, ShardTotals, frame_effects,
 };
 use meridian_storage::index::{FrameEffects, Index, IndexError, MemoryKeyValue};
 use meridian_storage::{
@@ -98,7 +98,7 @@ pub struct Process {
 
 /// The receiving end of a cross-region link, on the mirror's node.
 pub struct MirrorLink {
-    pub state_machine: Connections,
+    pub state_machine: LinkConnections,
     /// Open connections, with their simulated connection IDs.
     pub open_connections: BTreeMap<ConnectionId, u64>,
     /// Connections being opened, with the ID of the current attempt.
@@ -239,7 +239,7 @@ impl Process {
                 local_node,
                 boot,
                 shard_kind(id, local_origin),
-                Recovery::default(),
+                RecoveredState::default(),
                 MAX_CACHED_PRODUCERS,
             );
             if let Some(from) = OpenPlan::new(None, Seq::ZERO, has_hidden_data, false).doubt_from {
@@ -270,7 +270,7 @@ impl Process {
         });
         let recovered_shard = recovered_shard.as_ref();
         if let Some(recovered_shard) = recovered_shard {
-            self.reader.relocate(id, &recovered_shard.moved_frames).map_err(|e| error(&e))?;
+            self.reader.update_frame_locations(id, &recovered_shard.moved_frames).map_err(|e| error(&e))?;
         }
         if checkers.retention.lane_ends().next().is_some() {
             self.check_lanes(id).map_err(|e| error(&e))?;
@@ -379,11 +379,11 @@ impl Process {
         for (lane, state) in self.index.all_lanes()? {
             if state.shard == id {
                 lane_ends.insert((lane.stream, lane.partition), state.end);
-                totals.events += state.events;
-                totals.bytes += state.bytes;
+                totals.events += state.total_events;
+                totals.bytes += state.total_bytes;
             }
         }
-        let recovery = Recovery { applied, next_offsets: lane_ends, promised_epoch };
+        let recovery = RecoveredState { applied, next_offsets: lane_ends, promised_epoch };
         let replica = Replica::recover(
             id,
             local_node,
@@ -480,7 +480,7 @@ impl Process {
         seq: Seq,
         epoch: meridian_types::LogEpoch,
     ) -> Option<LogPoint> {
-        self.reader.newest_point(shard, seq, epoch).ok()
+        self.reader.newest_point_up_to(shard, seq, epoch).ok()
     }
 
     /// Returns whether the process knows of no damaged frames and of no log that may have lost frames.

@@ -54,7 +54,7 @@ fn flight_events(airport: &Airport) -> impl Iterator<Item = (String, Event)> + S
 #[test]
 fn every_region_returns_all_lines_after_repeated_node_kills() {
     let Some(mut airports) = load_airports("node_kills") else { return };
-    let rate = if std::env::var("MERIDIAN_NODE_KILLS").is_ok_and(|kills| kills == "all") {
+    let events_per_sec = if std::env::var("MERIDIAN_NODE_KILLS").is_ok_and(|kills| kills == "all") {
         FULL_EVENTS_PER_SEC
     } else {
         for airport in &mut airports {
@@ -75,7 +75,14 @@ fn every_region_returns_all_lines_after_repeated_node_kills() {
     let loads: Vec<LoadGenerator> = airports
         .iter()
         .map(|airport| {
-            LoadGenerator::start(&runtime, &cluster, airport.region, STREAM, rate, flight_events(airport))
+            LoadGenerator::start(
+                &runtime,
+                &cluster,
+                airport.region,
+                STREAM,
+                events_per_sec,
+                flight_events(airport),
+            )
         })
         .collect();
     let kills = kill_until_published(&mut cluster, &loads, &mut rng);
@@ -108,8 +115,8 @@ fn every_region_returns_all_lines_after_repeated_node_kills() {
     }
 }
 
-/// Asserts that every node has every lane in full, with identical bytes on disk. `verify` only queries one node per
-/// region. Requires as many nodes as replicas.
+/// Asserts that every node has every lane in full, with identical bytes on disk. The `verify` command is not enough,
+/// because it queries only one node per region. Each region must have as many nodes as replicas.
 fn assert_replicas_agree(runtime: &Runtime, cluster: &TestCluster, report: &VerifyReport) {
     let mut digests: BTreeMap<Lane, (u64, [u8; 32])> = BTreeMap::new();
     for node in cluster.node_names() {
@@ -189,8 +196,8 @@ fn shard_of_partition(cluster: &TestCluster, region: &str, stream: &str, partiti
     let stream = StreamId(row["id"].as_u64().expect("a stream has an id"));
     let rows: Vec<ShardRow> =
         cluster.wait_settled_shards(region).into_iter().filter(|row| row.origin == region).collect();
-    let number = shard_of(stream, Partition(partition), rows.len() as u16).0;
-    rows.into_iter().find(|row| row.number == u32::from(number)).expect("every shard is listed")
+    let shard_number = shard_of(stream, Partition(partition), rows.len() as u16).0;
+    rows.into_iter().find(|row| row.number == u32::from(shard_number)).expect("every shard is listed")
 }
 
 fn leader_name(cluster: &TestCluster, row: &ShardRow) -> String {
@@ -245,8 +252,8 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
     let id = cluster.node_id(&paused_leader);
     wait_until(&format!("{paused_leader} is reachable again"), TIMEOUT, || {
         let rows = cluster.list_nodes("us");
-        let live = rows.iter().any(|row| row.node == id && row.live == Some(true));
-        if live && cluster.is_ready(&paused_leader) { Ok(()) } else { Err(format!("{rows:?}")) }
+        let is_live = rows.iter().any(|row| row.node == id && row.live == Some(true));
+        if is_live && cluster.is_ready(&paused_leader) { Ok(()) } else { Err(format!("{rows:?}")) }
     });
     load.wait_for_ack(&runtime);
     let acked = load.finish(&runtime);
@@ -262,11 +269,11 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
 type PlacementSnapshot = BTreeMap<(String, u32), (Vec<u32>, Option<u32>, u32, bool, Option<u32>, u32)>;
 
 fn placement_snapshot(cluster: &TestCluster) -> PlacementSnapshot {
-    let entry = |row: ShardRow| {
+    let to_snapshot_entry = |row: ShardRow| {
         let ShardRow { origin, number, members, learner, version, changing, leader, epoch, .. } = row;
         ((origin, number), (members, learner, version, changing, leader, epoch))
     };
-    cluster.shards("us").into_iter().map(entry).collect()
+    cluster.shards("us").into_iter().map(to_snapshot_entry).collect()
 }
 
 /// Asserts that a command fails with the given messages and leaves placement unchanged.
@@ -328,7 +335,7 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
         .expect("one of the four nodes has no replica");
     let (name, spare_name) = (row.name(), cluster.node_name(spare_node));
     let (member, other_member) = (row.members[0].to_string(), row.members[1].to_string());
-    let to = spare_node.to_string();
+    let spare_node_arg = spare_node.to_string();
 
     // Commands that name unknown shards, regions or nodes are rejected.
     assert_rejected(
@@ -349,31 +356,32 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
     );
     assert_rejected(&cluster, &["node", "remove", &member], &["is still assigned to", "drain it and wait"]);
 
-    // A move that is already complete: the target has a replica and the source has none.
+    // Request a replica move that is already complete: the target node has a replica and the source node has none.
     let placement_before = placement_snapshot(&cluster);
-    let repeated_move = cluster.cli(&move_command(&name, &to, &member)).ok();
+    let repeated_move = cluster.cli(&move_command(&name, &spare_node_arg, &member)).ok();
     assert!(repeated_move.stderr.contains("already"), "{}", repeated_move.stderr);
     assert_eq!(placement_snapshot(&cluster), placement_before);
 
-    // A move that cannot finish because the target is paused. Repeating it succeeds, but a different move fails.
-    let current_row = || {
+    // Start a replica move that cannot finish, because its target node is paused. Repeating the same move succeeds,
+    // but a different move of the shard fails.
+    let fetch_shard_row = || {
         cluster.shards("us").into_iter().find(|current| current.name() == name).expect("the shard is listed")
     };
     cluster.pause(&spare_name);
     for _ in 0..2 {
-        let _ = cluster.cli(&move_command(&name, &member, &to)).ok();
+        let _ = cluster.cli(&move_command(&name, &member, &spare_node_arg)).ok();
     }
-    let row_with_learner = wait_until("the newcomer is to learn", TIMEOUT, || {
-        let current = current_row();
+    let shard_with_learner = wait_until("the newcomer is to learn", TIMEOUT, || {
+        let current = fetch_shard_row();
         if current.learner == Some(spare_node) { Ok(current) } else { Err(format!("{current:?}")) }
     });
     let _ = cluster
-        .cli(&move_command(&name, &other_member, &to))
+        .cli(&move_command(&name, &other_member, &spare_node_arg))
         .failed_with(&["is already being moved from node"]);
-    let current = current_row();
+    let current = fetch_shard_row();
     assert_eq!(
         (&current.members, current.learner, current.version),
-        (&row.members, Some(spare_node), row_with_learner.version),
+        (&row.members, Some(spare_node), shard_with_learner.version),
         "{current:?}"
     );
     cluster.resume(&spare_name);
@@ -381,7 +389,7 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
     expected[0] = spare_node;
     expected.sort_unstable();
     wait_until("the first move is made", TIMEOUT, || {
-        let current = current_row();
+        let current = fetch_shard_row();
         if current.members == expected && !current.changing { Ok(()) } else { Err(format!("{current:?}")) }
     });
 
@@ -400,7 +408,11 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
             Err(format!("{leaderless_shards} shards wait, {nodes:?}"))
         }
     });
-    assert_rejected(&cluster, &move_command(&name, &to, &member), &["is unreachable", "choose another"]);
+    assert_rejected(
+        &cluster,
+        &move_command(&name, &spare_node_arg, &member),
+        &["is unreachable", "choose another"],
+    );
     cluster.start_node(&dead_name);
     let _ = cluster.wait_settled_shards("us");
 

@@ -43,8 +43,8 @@ fn add_node(cluster: &mut TestCluster, name: &str, extra_args: &[&str]) {
     cluster.wait_ready(name);
     wait_until(&format!("{name} takes part"), TIMEOUT, || {
         let row = listed_node(cluster, id);
-        let joined = row.as_ref().is_some_and(|row| row.joined == Some(true) && row.live == Some(true));
-        if joined { Ok(()) } else { Err(format!("{row:?}")) }
+        let has_joined = row.as_ref().is_some_and(|row| row.joined == Some(true) && row.live == Some(true));
+        if has_joined { Ok(()) } else { Err(format!("{row:?}")) }
     });
 }
 
@@ -76,19 +76,21 @@ fn adds_and_replaces_nodes_under_load() {
     // Add a fourth node and move replicas to it.
     let fourth_node = cluster.prepare_node("us");
     add_node(&mut cluster, &fourth_node, &[]);
-    let to = cluster.node_id(&fourth_node);
+    let target_node_id = cluster.node_id(&fourth_node);
     let first_node_id = cluster.node_id("us-1");
     let moved_shards: Vec<String> =
         cluster.wait_settled_shards("us").iter().take(3).map(ShardRow::name).collect();
     for shard in &moved_shards {
-        let (from, to) = (first_node_id.to_string(), to.to_string());
-        let _ = cluster.cli(&["shard", "move", "--shard", shard, "--from", &from, "--to", &to]).ok();
+        let (from, target_node_id) = (first_node_id.to_string(), target_node_id.to_string());
+        let _ =
+            cluster.cli(&["shard", "move", "--shard", shard, "--from", &from, "--to", &target_node_id]).ok();
     }
     wait_until("the replicas are moved", TIMEOUT, || {
         let rows = cluster.shards("us");
         let rows: Vec<_> = rows.into_iter().filter(|row| moved_shards.contains(&row.name())).collect();
-        let all_moved =
-            rows.iter().all(|row| row.members.contains(&to) && !row.involves(first_node_id) && !row.changing);
+        let all_moved = rows.iter().all(|row| {
+            row.members.contains(&target_node_id) && !row.involves(first_node_id) && !row.changing
+        });
         if all_moved { Ok(()) } else { Err(format!("{rows:?}")) }
     });
     load.wait_for_ack(&runtime);
@@ -105,14 +107,14 @@ fn adds_and_replaces_nodes_under_load() {
     assert!(log.contains("was permanently removed"), "{log}");
     load.wait_for_ack(&runtime);
 
-    // Change the fourth node's addresses. The cluster must follow.
+    // Change the fourth node's addresses. The other nodes must then reach it at the new addresses.
     cluster.terminate(&fourth_node);
     cluster.reassign_ports(&fourth_node);
     let _ = cluster.run_with_config(&["node", "add"], &fourth_node).ok();
     cluster.start_node(&fourth_node);
     let endpoint = cluster.endpoint(&fourth_node).to_owned();
     wait_until("the node is reachable at its new address", TIMEOUT, || {
-        let row = listed_node(&cluster, to);
+        let row = listed_node(&cluster, target_node_id);
         let is_live = row.as_ref().is_some_and(|row| row.live == Some(true) && row.endpoint == endpoint);
         if is_live { Ok(()) } else { Err(format!("{row:?}")) }
     });
@@ -162,35 +164,57 @@ fn rejects_invalid_node_additions() {
     let _ = unformatted_add.failed_with(&["no node data", "meridian format"]);
 
     let nodes_before = cluster.list_nodes("us");
-    let disk = "00000000-0000-4000-8000-0000000000d4";
-    let peer = "http://127.0.0.1:1";
-    let client = "http://127.0.0.1:2";
+    let disk_uuid = "00000000-0000-4000-8000-0000000000d4";
+    let peer_address = "http://127.0.0.1:1";
+    let client_address = "http://127.0.0.1:2";
     let used_address = cluster.endpoint("us-1").to_owned();
-    let add = |id: &str, region: &str, disk: &str, peer: &str, client: &str| {
-        let args =
-            ["node", "add", id, "--region", region, "--disk", disk, "--peer", peer, "--client", client];
+    let run_node_add = |id: &str, region: &str, disk_uuid: &str, peer_address: &str, client_address: &str| {
+        let args = [
+            "node",
+            "add",
+            id,
+            "--region",
+            region,
+            "--disk",
+            disk_uuid,
+            "--peer",
+            peer_address,
+            "--client",
+            client_address,
+        ];
         cluster.cli(&args)
     };
-    for (id, region, disk, peer, client, messages) in [
-        ("1", "us", disk, peer, client, &["node 1 is registered with disk", "give it a new id"][..]),
-        ("0", "us", disk, peer, client, &["invalid node id", "expected 1 to 32767"]),
-        ("40000", "us", disk, peer, client, &["invalid node id", "expected 1 to 32767"]),
-        ("4", "sa", disk, peer, client, &["region \"sa\" does not exist", "us"]),
-        ("4", "us", "nonsense", peer, client, &["disk_uuid"]),
-        ("4", "us", disk, "http://127.0.0.1", client, &["the peer address", "has no port"]),
+    for (id, region, disk_uuid, peer_address, client_address, messages) in [
+        (
+            "1",
+            "us",
+            disk_uuid,
+            peer_address,
+            client_address,
+            &["node 1 is registered with disk", "give it a new id"][..],
+        ),
+        ("0", "us", disk_uuid, peer_address, client_address, &["invalid node id", "expected 1 to 32767"]),
+        ("40000", "us", disk_uuid, peer_address, client_address, &["invalid node id", "expected 1 to 32767"]),
+        ("4", "sa", disk_uuid, peer_address, client_address, &["region \"sa\" does not exist", "us"]),
+        ("4", "us", "nonsense", peer_address, client_address, &["disk_uuid"]),
+        ("4", "us", disk_uuid, "http://127.0.0.1", client_address, &["the peer address", "has no port"]),
         (
             "4",
             "us",
-            disk,
-            peer,
+            disk_uuid,
+            peer_address,
             "ftp://127.0.0.1:2",
             &["the client address", "does not start with http:// or https://"],
         ),
-        ("4", "us", disk, peer, &used_address, &["is the address of node 1"]),
-        ("4", "us", disk, peer, peer, &["its own port"]),
+        ("4", "us", disk_uuid, peer_address, &used_address, &["is the address of node 1"]),
+        ("4", "us", disk_uuid, peer_address, peer_address, &["its own port"]),
     ] {
-        let _ = add(id, region, disk, peer, client).failed_with(messages);
-        assert_eq!(cluster.list_nodes("us"), nodes_before, "{id} {region} {disk} {peer} {client}");
+        let _ = run_node_add(id, region, disk_uuid, peer_address, client_address).failed_with(messages);
+        assert_eq!(
+            cluster.list_nodes("us"),
+            nodes_before,
+            "{id} {region} {disk_uuid} {peer_address} {client_address}"
+        );
     }
     let _ = cluster.cli(&["node", "add", "4", "--region", "us"]).failed_with(&["--disk"]);
 
@@ -209,17 +233,19 @@ fn rejects_invalid_node_additions() {
     let _ = cluster.run_with_config(&["node", "add"], &fourth_node).failed_with(&["belongs to cluster"]);
 
     // A node that never starts blocks nothing: it has not joined its region and can be removed.
-    let _ = add("4", "us", disk, peer, client).ok();
+    let _ = run_node_add("4", "us", disk_uuid, peer_address, client_address).ok();
     let row = listed_node(&cluster, 4).expect("the node is listed");
     assert_eq!((row.joined, row.live), (Some(false), Some(false)), "{row:?}");
     let other_disk = "00000000-0000-4000-8000-0000000000d5";
-    let _ =
-        add("5", "us", disk, "http://127.0.0.1:3", "http://127.0.0.1:4").failed_with(&["belongs to node 4"]);
-    let _ = add("4", "us", other_disk, peer, client).failed_with(&["node 4 is registered with disk"]);
+    let _ = run_node_add("5", "us", disk_uuid, "http://127.0.0.1:3", "http://127.0.0.1:4")
+        .failed_with(&["belongs to node 4"]);
+    let _ = run_node_add("4", "us", other_disk, peer_address, client_address)
+        .failed_with(&["node 4 is registered with disk"]);
     let _ = cluster.cli(&["node", "remove", "4", "--region", "us"]).ok();
     assert_eq!(cluster.list_nodes("us"), nodes_before);
-    let _ = add("4", "us", other_disk, peer, client).failed_with(&["node 4 was permanently removed"]);
-    let _ = add("5", "us", disk, peer, client)
+    let _ = run_node_add("4", "us", other_disk, peer_address, client_address)
+        .failed_with(&["node 4 was permanently removed"]);
+    let _ = run_node_add("5", "us", disk_uuid, peer_address, client_address)
         .failed_with(&["was permanently removed", "format an empty directory"]);
     assert_eq!(cluster.list_nodes("us"), nodes_before);
 }

@@ -22,7 +22,7 @@ const NO_FAILOVER_WAIT: Duration = Duration::from_secs(15);
 /// Tolerance when comparing a node's clock with the expected time.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
 const HOUR_SECS: u64 = 3600;
-/// Lease and retry delay: longer than the test, but shorter than the clock jump.
+/// Duration of job leases and retry delays: longer than the test, but shorter than the simulated clock jump.
 const LONG_DELAY: Duration = Duration::from_secs(600);
 
 /// Returns the specification of a cluster with two regions of one node each.
@@ -34,8 +34,8 @@ fn two_regions() -> ClusterSpec {
 fn start_cluster(test_name: &str, spec: &ClusterSpec) -> Option<(LiveCluster, Runtime)> {
     let cluster = or_skip(test_name, LiveCluster::start(spec))?;
     let (partitions, endpoint) = (PARTITIONS.to_string(), cluster.endpoint(0));
-    let create = ["stream", "create", STREAM, "--partitions", &partitions, "--endpoint", &endpoint];
-    let create_output = cluster.run_cli(&create).expect("the command runs");
+    let create_args = ["stream", "create", STREAM, "--partitions", &partitions, "--endpoint", &endpoint];
+    let create_output = cluster.run_cli(&create_args).expect("the command runs");
     assert!(
         create_output.success && !create_output.text.contains("not yet confirmed"),
         "{}",
@@ -78,13 +78,13 @@ fn global_group_runs_in_both_regions_until_wan_heals() {
     let _standby = eu.join(global_options, &handled_in_eu);
     let publish = |label: &str| (us.publish(label, BATCH_EVENTS), eu.publish(label, BATCH_EVENTS));
     let (us_events, eu_events) = publish("before");
-    let mut known_to_us = [us_events, eu_events].concat();
-    handled_in_us.wait_for_all(&known_to_us);
+    let mut expected_in_us = [us_events, eu_events].concat();
+    handled_in_us.wait_for_all(&expected_in_us);
 
     cluster.relay.update_all(|profile| profile.is_up = false);
-    let cut_at = Instant::now();
+    let partitioned_at = Instant::now();
     eu.wait_for_group("eu takes over", |group| group.active_region == "eu");
-    print_line(&format!("apart: eu takes over {:.1?} after it was cut off", cut_at.elapsed()));
+    print_line(&format!("apart: eu takes over {:.1?} after it was cut off", partitioned_at.elapsed()));
     let (us_events, eu_events) = publish("meanwhile");
     handled_in_us.wait_for_all(&us_events);
     handled_in_eu.wait_for_all(&eu_events);
@@ -101,12 +101,18 @@ fn global_group_runs_in_both_regions_until_wan_heals() {
     let healed_group = eu.wait_for_group("eu has the group still", |group| group.active_region == "eu");
     assert!(group_cursor(&healed_group).has_reached(&cursor_before_heal), "eu went back: {healed_group:?}");
     handled_in_eu.wait_for_all(&us_events);
-    known_to_us.extend(us_events);
+    expected_in_us.extend(us_events);
     // Until region `us` learns which region is active, it may receive events that `eu` has already handled. Those must
     // be marked as redeliveries.
-    for (rows, known_before) in [(handled_in_eu.events(), known_to_us), (handled_in_us.events(), eu_events)] {
-        let unmarked = rows.iter().find(|row| !row.may_be_repeated && known_before.contains(&row.value));
-        assert!(unmarked.is_none(), "the other region has handled it before: {unmarked:?}");
+    for (rows, handled_elsewhere) in
+        [(handled_in_eu.events(), expected_in_us), (handled_in_us.events(), eu_events)]
+    {
+        let unmarked_duplicate =
+            rows.iter().find(|row| !row.may_be_repeated && handled_elsewhere.contains(&row.value));
+        assert!(
+            unmarked_duplicate.is_none(),
+            "the other region has handled it before: {unmarked_duplicate:?}"
+        );
     }
 
     let (us_events, eu_events) = publish("after");
@@ -138,11 +144,11 @@ fn group_does_not_fail_over_while_third_region_relays() {
     for (from, to) in [(1, 2), (2, 1)] {
         cluster.relay.update(from, to, |profile| profile.is_up = false);
     }
-    let cut_at = Instant::now();
+    let partitioned_at = Instant::now();
     published.extend(publish("meanwhile"));
     handled_in_us.wait_for_all(&published);
     // Wait for several times the failover timeout.
-    std::thread::sleep(NO_FAILOVER_WAIT.saturating_sub(cut_at.elapsed()));
+    std::thread::sleep(NO_FAILOVER_WAIT.saturating_sub(partitioned_at.elapsed()));
     handled_in_us.assert_exactly(&published);
     assert!(handled_in_eu.events().is_empty(), "eu has had the group: {:?}", handled_in_eu.events());
 }
@@ -206,8 +212,8 @@ fn clock_jump_expires_no_session_lease_or_delay() {
         member.leave(&runtime);
     }
 
-    // After a restart the jump does expire the lease and the delay, because a new process can measure elapsed time
-    // only by the wall clock.
+    // After a node restart, the clock jump does expire the job lease and the retry delay, because a new process can
+    // measure elapsed time only by the wall clock.
     cluster.kill(&[0]).expect("the node can be killed");
     cluster
         .node(0)

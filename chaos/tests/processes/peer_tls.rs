@@ -8,7 +8,7 @@ use meridian_chaos::{
     AckedEvent, ClusterSetup, LoadGenerator, TestCluster, assert_stored_exactly, get, longest_ack_gap,
     numbered_events, print_line, wait_until,
 };
-use meridian_tls::{Authority, CertificateNames, NodeName, Subject, Validity};
+use meridian_tls::{CertificateAuthority, CertificateNames, CertificateSubject, NodeName, Validity};
 use meridian_types::{ClusterUuid, NodeId};
 
 const STREAM: &str = "peer-tls";
@@ -20,19 +20,19 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Reads the cluster UUID from a configuration file.
 fn cluster_uuid(config: &Path) -> ClusterUuid {
-    let text = std::fs::read_to_string(config).expect("a configuration");
-    let table: toml::Table = text.parse().expect("TOML");
+    let config_toml = std::fs::read_to_string(config).expect("a configuration");
+    let table: toml::Table = config_toml.parse().expect("TOML");
     ClusterUuid(table["cluster"]["uuid"].as_str().and_then(|uuid| uuid.parse().ok()).expect("a uuid"))
 }
 
 struct Certificates {
-    authority: Authority,
+    authority: CertificateAuthority,
     cluster_uuid: ClusterUuid,
 }
 
 impl Certificates {
     fn new(cluster: &TestCluster) -> Self {
-        let authority = Authority::new("example.com", Validity::lasting(365 * DAY)).expect("a CA");
+        let authority = CertificateAuthority::new("example.com", Validity::lasting(365 * DAY)).expect("a CA");
         let certificates = Self { authority, cluster_uuid: cluster_uuid(&cluster.config_path("us-1")) };
         std::fs::write(cluster.path("ca.crt"), certificates.authority.certificate_and_key().certificate)
             .expect("a file");
@@ -43,8 +43,10 @@ impl Certificates {
     /// Writes a new certificate and key to a node's directory.
     fn issue(&self, cluster: &TestCluster, node: &str) {
         let name = NodeName { cluster: self.cluster_uuid, node: NodeId(cluster.node_id(node)) };
-        let issued_certificate =
-            self.authority.issue(&Subject::Node(name), Validity::lasting(DAY)).expect("a certificate");
+        let issued_certificate = self
+            .authority
+            .issue(&CertificateSubject::Node(name), Validity::lasting(DAY))
+            .expect("a certificate");
         let _ = issued_certificate.write(cluster.node_dir(node), "peer").expect("files");
     }
 
@@ -57,9 +59,11 @@ impl Certificates {
 
 /// Returns the value of a node's metric.
 fn metric(cluster: &TestCluster, node: &str, name: &str) -> i64 {
-    let (_, text) = get(cluster.admin_url(node), "/metrics").expect("it answers");
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-    line.unwrap_or_else(|| panic!("{node} does not export {name}:\n{text}"))
+    let (_, metrics_text) = get(cluster.admin_url(node), "/metrics").expect("it answers");
+    let metric_value = metrics_text
+        .lines()
+        .find_map(|metric_value| metric_value.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+    metric_value.unwrap_or_else(|| panic!("{node} does not export {name}:\n{metrics_text}"))
 }
 
 #[test]
@@ -126,7 +130,7 @@ fn migrates_to_peer_tls_under_load() {
         let row = cluster.list_nodes("us").into_iter().find(|row| row.node == revoked_id);
         if row.as_ref().is_some_and(|row| row.live == Some(false)) { Ok(()) } else { Err(format!("{row:?}")) }
     });
-    let cutoff_time = revoked_at.elapsed();
+    let revocation_delay = revoked_at.elapsed();
     load.wait_for_ack(&runtime);
 
     // The node rejoins with a new certificate.
@@ -136,11 +140,11 @@ fn migrates_to_peer_tls_under_load() {
     let acked = load.finish(&runtime);
     assert_stored_exactly(&cluster, "us", STREAM, &acked);
     // Allow extra time, because a node is declared dead only one second after its last heartbeat.
-    assert!(cutoff_time < REVOCATION_TIMEOUT + Duration::from_secs(2), "{cutoff_time:?}");
+    assert!(revocation_delay < REVOCATION_TIMEOUT + Duration::from_secs(2), "{revocation_delay:?}");
     let (during_migration, after_revocation): (Vec<AckedEvent>, Vec<AckedEvent>) =
         acked.into_iter().partition(|acked| acked.acked_at < revoked_at);
     print_line(&format!(
-        "peer_tls: {} events while three nodes went to TLS in three steps, silent for at most {:.2?}; a revoked node was out in {cutoff_time:.2?}, \
+        "peer_tls: {} events while three nodes went to TLS in three steps, silent for at most {:.2?}; a revoked node was out in {revocation_delay:.2?}, \
          silent for {:.2?}",
         during_migration.len(),
         longest_ack_gap(&during_migration),

@@ -29,13 +29,13 @@ fn find_tool(name: &str, test_name: &str) -> Option<PathBuf> {
     let build_dir = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from);
     let build_dir =
         build_dir.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian")));
-    let program = build_dir
+    let tool_path = build_dir
         .map(|build_dir| build_dir.join("prometheus").join(name))
-        .filter(|program| program.is_file());
-    if program.is_none() {
+        .filter(|tool_path| tool_path.is_file());
+    if tool_path.is_none() {
         skip(test_name, "there is no Prometheus; fetch it by infra/observability/fetch.sh");
     }
-    program
+    tool_path
 }
 
 fn run_tool(program: &Path, arguments: &[&str], dir: &Path) -> CommandOutput {
@@ -55,7 +55,7 @@ struct DocumentedMetric {
 
 fn documented_metrics() -> Vec<DocumentedMetric> {
     let page = read_repository_file("docs/reference/metrics.md");
-    let metric = |row: &str| {
+    let parse_metric_row = |row: &str| {
         let cells: Vec<&str> = row.strip_prefix("| `")?.split(" | ").collect();
         // Skip the rows for old metric names, which have fewer cells.
         let [name, kind, labels, _] = cells[..] else { return None };
@@ -65,7 +65,7 @@ fn documented_metrics() -> Vec<DocumentedMetric> {
             labels: labels.split('`').skip(1).step_by(2).map(str::to_owned).collect(),
         })
     };
-    page.lines().filter_map(metric).collect()
+    page.lines().filter_map(parse_metric_row).collect()
 }
 
 #[test]
@@ -176,13 +176,13 @@ impl Prometheus {
 
 /// Generates ten minutes of samples for every node metric, in OpenMetrics format. Every label has the value `x`.
 fn sample_all_series(end_time: u64) -> String {
-    let mut text = String::new();
+    let mut samples_text = String::new();
     let mut add_series = |name: &str, labels: &[String], extra_labels: &str| {
         let metric_labels = labels.iter().map(|label| format!(",{label}=\"x\"")).collect::<String>();
         for step in 0..=40 {
             let time = end_time - 600 + 15 * step;
             let _ = writeln!(
-                text,
+                samples_text,
                 "{name}{{job=\"x\",instance=\"x\"{metric_labels}{extra_labels}}} {} {time}",
                 step + 1
             );
@@ -199,7 +199,7 @@ fn sample_all_series(end_time: u64) -> String {
         }
     }
     add_series("ALERTS", &[], ",alertname=\"MeridianX\",alertstate=\"firing\",severity=\"x\"");
-    text + "# EOF\n"
+    samples_text + "# EOF\n"
 }
 
 /// Replaces dashboard variables with `x`, and Grafana's built-in intervals with five minutes.

@@ -64,13 +64,13 @@ fn poison_event_is_dead_lettered_and_others_complete() {
     let mut lines: Vec<String> = (0..20).map(|number| format!("harmless {number}")).collect();
     lines.insert(10, "deadly".to_owned());
     cluster.publish("us", STREAM, &lines, &["--text"]);
-    let mut position = None;
+    let mut poison_position = None;
     consume(&cluster, "us", STREAM, TIMEOUT, |row| {
         if row.value == "deadly" {
-            position = Some(format!("{}/us/{}", row.partition, row.offset));
+            poison_position = Some(format!("{}/us/{}", row.partition, row.offset));
         }
     });
-    let position = position.expect("the poison event was published");
+    let poison_position = poison_position.expect("the poison event was published");
 
     let handled_output = cluster.path("done");
     let start_worker = || {
@@ -88,7 +88,8 @@ fn poison_event_is_dead_lettered_and_others_complete() {
     }
     let _last_worker = start_worker();
     let status = wait_until("it is in the dead letters", TIMEOUT, || {
-        let status = cluster.cli(&["queue", "why", STREAM, QUEUE, &position, "--region", "us", "--json"]);
+        let status =
+            cluster.cli(&["queue", "why", STREAM, QUEUE, &poison_position, "--region", "us", "--json"]);
         let status: Value = status.ok().json();
         if status["state"] == "dead" { Ok(status) } else { Err(status.to_string()) }
     });

@@ -104,7 +104,6 @@ fn events_published_to_deleted_stream_are_retained_until_recovered() {
         let deleted_streams = list_deleted_streams(&cluster, "us");
         if deleted_streams.is_empty() { Ok(()) } else { Err(format!("{deleted_streams:?}")) }
     });
-    let _ = cluster
-        .cli(&["stream", "forget", &id, "--region", "us"])
-        .failed_with(&["no deleted stream with id"]);
+    let _ =
+        cluster.cli(&["stream", "forget", &id, "--region", "us"]).failed_with(&["no deleted stream with id"]);
 }

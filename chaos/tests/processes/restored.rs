@@ -1,6 +1,6 @@
-//! Tests a region that permanently loses two of its three disks (fault 22). It continues under its next incarnation
-//! with the data that other nodes hold. The publisher sees no error, nothing is stored twice, and the old disks are
-//! permanently rejected.
+//! Tests a region that permanently loses two of its three disks (fault 22). The region is restored from the data that
+//! other nodes hold, and continues under its next incarnation (generation number). The publisher sees no error, nothing
+//! is stored twice, and the old disks are permanently rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 const STREAM: &str = "restored";
 const PARTITIONS: u32 = 4;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Event counts: mirrored before the disks are lost, in flight at that moment, and sent while there is no leader.
+/// Number of events that are published and mirrored before the disks are lost.
 const EVENTS_BEFORE_LOSS: usize = 400;
 const EVENTS_IN_FLIGHT: usize = 200;
 const EVENTS_DURING_OUTAGE: usize = 100;
@@ -38,8 +38,8 @@ fn count_values(cluster: &TestCluster, region: &str) -> BTreeMap<String, usize> 
 }
 
 fn values_acked_in(acks: &[(String, Ack)], incarnation: u16) -> Vec<&String> {
-    let matching = acks.iter().filter(|(_, ack)| ack.lane.origin.incarnation.0 == incarnation);
-    matching.map(|(value, _)| value).collect()
+    let matching_acks = acks.iter().filter(|(_, ack)| ack.lane.origin.incarnation.0 == incarnation);
+    matching_acks.map(|(value, _)| value).collect()
 }
 
 /// The way in which a region restore is triggered.
@@ -119,19 +119,21 @@ fn wait_replicas_in_sync(cluster: &TestCluster, runtime: &Runtime, region: &str)
         output.shards.into_iter().filter(move |shard| shard.members.contains(&output.node))
     };
     wait_until("all replicas are level", TIMEOUT, || {
-        let mut ends: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
+        let mut applied_seqs: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
         for shard in cluster.nodes_of(region).iter().flat_map(replicas_on_node) {
-            ends.entry(shard.number).or_default().push(shard.applied);
+            applied_seqs.entry(shard.number).or_default().push(shard.applied);
         }
-        match ends.iter().find(|(_, ends)| ends.len() != 3 || ends.iter().any(|end| *end != ends[0])) {
+        match applied_seqs.iter().find(|(_, applied_seqs)| {
+            applied_seqs.len() != 3 || applied_seqs.iter().any(|end| *end != applied_seqs[0])
+        }) {
             None => Ok(()),
             lagging => Err(format!("{lagging:?}")),
         }
     });
 }
 
-/// A single region of five nodes with three replicas per shard loses two nodes. Placement keeps its majority but some
-/// shards do not, and the restore must find their one remaining replica.
+/// A region of five nodes, with three replicas per shard, loses two nodes. The placement Raft group keeps its majority,
+/// but some shards do not. The restore must find the one remaining replica of those shards.
 #[test]
 fn restore_recovers_shards_from_last_replica() {
     let runtime = new_runtime();
@@ -140,7 +142,7 @@ fn restore_recovers_shards_from_last_replica() {
     cluster.create_stream(STREAM, PARTITIONS);
     let rows = cluster.wait_settled_shards("us");
     let publisher = runtime.block_on(connect_publisher(&cluster));
-    let publish = |first_number: usize| {
+    let publish_events = |first_number: usize| {
         runtime.block_on(async {
             let mut deliveries = Vec::new();
             for number in first_number..first_number + EVENTS_BEFORE_LOSS {
@@ -155,7 +157,7 @@ fn restore_recovers_shards_from_last_replica() {
             incarnations
         })
     };
-    assert!(publish(0).iter().all(|incarnation| *incarnation == 1));
+    assert!(publish_events(0).iter().all(|incarnation| *incarnation == 1));
     wait_replicas_in_sync(&cluster, &runtime, "us");
 
     let lost_nodes = [rows[0].members[0], rows[0].members[1]];
@@ -186,7 +188,7 @@ fn restore_recovers_shards_from_last_replica() {
     for name in &live_nodes {
         cluster.wait_ready(name);
     }
-    assert!(publish(EVENTS_BEFORE_LOSS).iter().all(|incarnation| *incarnation == 2));
+    assert!(publish_events(EVENTS_BEFORE_LOSS).iter().all(|incarnation| *incarnation == 2));
     assert_latest_on_all_nodes(&cluster, &runtime, &live_nodes, 2 * EVENTS_BEFORE_LOSS);
     let stored_counts = count_values(&cluster, "us");
     for number in 0..2 * EVENTS_BEFORE_LOSS {
@@ -197,10 +199,10 @@ fn restore_recovers_shards_from_last_replica() {
             stored_counts.len()
         );
     }
-    let mut last_of_key = BTreeMap::new();
+    let mut last_number_by_key = BTreeMap::new();
     consume(&cluster, "us", STREAM, TIMEOUT, |row| {
         let number: usize = row.value.parse().expect("a number");
-        let previous_number = last_of_key.insert(number % 64, number);
+        let previous_number = last_number_by_key.insert(number % 64, number);
         assert!(
             previous_number < Some(number),
             "event {number} came after event {previous_number:?} of its key"
@@ -240,7 +242,7 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
         let _ = cluster.wait_settled_shards(region);
     }
     let publisher = runtime.block_on(connect_publisher(&cluster));
-    let send = |first_number: usize, count: usize| {
+    let send_events = |first_number: usize, count: usize| {
         runtime.block_on(async {
             let mut deliveries = Vec::new();
             for number in first_number..first_number + count {
@@ -262,17 +264,17 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
             acks
         })
     };
-    let mut acks: Vec<(String, Ack)> = await_acks(send(0, EVENTS_BEFORE_LOSS));
+    let mut acks: Vec<(String, Ack)> = await_acks(send_events(0, EVENTS_BEFORE_LOSS));
     wait_until("the other region has them", TIMEOUT, || {
         let stored_counts = count_values(&cluster, "eu").len();
         if stored_counts == EVENTS_BEFORE_LOSS { Ok(()) } else { Err(format!("{stored_counts}")) }
     });
 
     // Kill two of the three nodes while events are in flight.
-    let mut pending_deliveries = send(EVENTS_BEFORE_LOSS, EVENTS_IN_FLIGHT);
+    let mut pending_deliveries = send_events(EVENTS_BEFORE_LOSS, EVENTS_IN_FLIGHT);
     cluster.kill9("us-1");
     cluster.kill9("us-2");
-    pending_deliveries.extend(send(EVENTS_BEFORE_LOSS + EVENTS_IN_FLIGHT, EVENTS_DURING_OUTAGE));
+    pending_deliveries.extend(send_events(EVENTS_BEFORE_LOSS + EVENTS_IN_FLIGHT, EVENTS_DURING_OUTAGE));
 
     let lost_nodes = ["us-1", "us-2"];
     let new_nodes = match trigger {
@@ -283,7 +285,7 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
         cluster.wait_ready(name);
     }
     acks.extend(await_acks(pending_deliveries));
-    acks.extend(await_acks(send(
+    acks.extend(await_acks(send_events(
         EVENTS_BEFORE_LOSS + EVENTS_IN_FLIGHT + EVENTS_DURING_OUTAGE,
         EVENTS_BEFORE_LOSS,
     )));

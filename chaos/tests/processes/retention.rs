@@ -19,7 +19,7 @@ fn enable_fast_retention(table: &mut toml::Table) {
     let storage = storage.as_table_mut().expect("a section");
     storage.insert("retention_check_every".to_owned(), "200ms".into());
     storage.insert("dropped_leaves_within".to_owned(), "0s".into());
-    // Hold no extra data for other regions, or events that an unreachable region has not read would be retained.
+    // Let retention delete events even if an unreachable region has not mirrored them yet.
     storage.insert("held_for_regions".to_owned(), "0B".into());
 }
 
@@ -31,10 +31,10 @@ fn secret_lines(batch_number: u32) -> Vec<String> {
 
 /// Reads a stream's events, ignoring gaps caused by deletion during the read.
 fn read_events(cluster: &TestCluster, region: &str) -> BTreeSet<String> {
-    let consume =
+    let consume_args =
         ["consume", STREAM, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
-    let read = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
-    read.lines().filter(|line| !line.starts_with("{\"gap\"")).map(str::to_owned).collect()
+    let consume_output = String::from_utf8(cluster.cli(&consume_args).ok().stdout).expect("UTF-8");
+    consume_output.lines().filter(|line| !line.starts_with("{\"gap\"")).map(str::to_owned).collect()
 }
 
 /// Returns whether any file of a node's volume contains `SECRET`.
@@ -50,9 +50,9 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
         edit_settings: Some(enable_fast_retention),
         ..ClusterSetup::default()
     });
-    let create =
+    let create_args =
         ["stream", "create", STREAM, "--partitions", "2", "--retention-bytes", "20KiB", "--region", "us"];
-    let _ = cluster.cli(&create).ok();
+    let _ = cluster.cli(&create_args).ok();
     cluster.publish("us", STREAM, &secret_lines(0), NO_COMPRESSION);
     let _ = cluster.wait_converged(STREAM, TIMEOUT);
     cluster.kill9("ap");
@@ -67,11 +67,11 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     cluster.start_node("ap");
     let _ = cluster.wait_converged(STREAM, TIMEOUT);
     wait_until("all regions keep the same", TIMEOUT, || {
-        let read = ["us", "eu", "ap"].map(|region| read_events(&cluster, region));
-        if read[0] == read[1] && read[1] == read[2] {
+        let consume_output = ["us", "eu", "ap"].map(|region| read_events(&cluster, region));
+        if consume_output[0] == consume_output[1] && consume_output[1] == consume_output[2] {
             Ok(())
         } else {
-            Err(format!("{:?}", read.map(|events| events.len())))
+            Err(format!("{:?}", consume_output.map(|events| events.len())))
         }
     });
 
@@ -79,10 +79,10 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     let group_consume = ["consume", STREAM, "--group", "nightly", "--until-caught-up", "--region", "us"];
     assert!(!cluster.cli(&group_consume).ok().stdout.is_empty());
     let retained_events = read_events(&cluster, "us");
-    let rebuild = ["node", "rebuild-index"];
-    let _ = cluster.run_with_config(&rebuild, "us").failed_with(&["is in use"]);
+    let rebuild_args = ["node", "rebuild-index"];
+    let _ = cluster.run_with_config(&rebuild_args, "us").failed_with(&["is in use"]);
     cluster.terminate("us");
-    let _ = cluster.run_with_config(&rebuild, "us").ok();
+    let _ = cluster.run_with_config(&rebuild_args, "us").ok();
     assert!(!cluster.node_dir("us").join("index").exists());
     cluster.start_node("us");
     wait_until("us keeps what it kept before", TIMEOUT, || {
@@ -95,8 +95,8 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     });
     assert!(cluster.cli(&group_consume).ok().stdout.is_empty(), "the group has handled all of them");
 
-    let delete = ["stream", "delete", STREAM, "--yes", "--region", "us"];
-    let _ = cluster.cli(&delete).ok();
+    let delete_args = ["stream", "delete", STREAM, "--yes", "--region", "us"];
+    let _ = cluster.cli(&delete_args).ok();
     for region in ["us", "eu", "ap"] {
         wait_until("nothing is left of a deleted stream", TIMEOUT, || {
             if has_secret(cluster.node_dir(region)) { Err(region.to_owned()) } else { Ok(()) }

@@ -1,5 +1,5 @@
-//! Repeatedly kills nodes while they settle and release volume files. Retained events must survive, and all regions
-//! must agree.
+//! Repeatedly kills nodes while they compact and release their storage volume files. Retained events must survive, and
+//! all regions must agree.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,18 +30,19 @@ fn enable_fast_retention(table: &mut toml::Table) {
 }
 
 /// Returns the number of volume files that a node's current process has compacted.
-fn settled_file_count(cluster: &TestCluster, node: &str) -> u64 {
-    let (_, text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
-    let line = text.lines().find(|line| line.starts_with("meridian_settled_files_total"));
-    let count = line
-        .and_then(|line| line.rsplit(' ').next())
-        .unwrap_or_else(|| panic!("the metric is missing: {text}"));
-    count.parse().expect("a count")
+fn compacted_file_count(cluster: &TestCluster, node: &str) -> u64 {
+    let (_, metrics_text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
+    let metric_line =
+        metrics_text.lines().find(|metric_line| metric_line.starts_with("meridian_settled_files_total"));
+    let metric_value = metric_line
+        .and_then(|metric_line| metric_line.rsplit(' ').next())
+        .unwrap_or_else(|| panic!("the metric is missing: {metrics_text}"));
+    metric_value.parse().expect("a count")
 }
 
 /// Returns the retained events of the short-retention stream in a region, by partition.
 fn retained_events(cluster: &TestCluster, region: &str) -> BTreeMap<u32, Vec<(u64, String)>> {
-    let consume = [
+    let consume_args = [
         "consume",
         SHORT_STREAM,
         "--from",
@@ -51,7 +52,7 @@ fn retained_events(cluster: &TestCluster, region: &str) -> BTreeMap<u32, Vec<(u6
         "--region",
         region,
     ];
-    let stdout = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
+    let stdout = String::from_utf8(cluster.cli(&consume_args).ok().stdout).expect("UTF-8");
     let mut lanes: BTreeMap<u32, Vec<(u64, String)>> = BTreeMap::new();
     for line in stdout.lines().filter(|line| !line.starts_with("{\"gap\"")) {
         let row: EventRow = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line}"));
@@ -92,13 +93,14 @@ fn retained_events_survive_kills_during_file_compaction() {
         cluster.create_stream(stream, 2);
     }
     let _ = cluster.cli(&["stream", "update", SHORT_STREAM, "--retention-bytes", "20KiB", "--yes"]).ok();
-    let load = |stream, rate| LoadGenerator::start(&runtime, &cluster, "us", stream, rate, numbered_events());
-    let (permanent_load, short_load) = (load(PERMANENT_STREAM, 200), load(SHORT_STREAM, 2_000));
+    let start_load =
+        |stream, rate| LoadGenerator::start(&runtime, &cluster, "us", stream, rate, numbered_events());
+    let (permanent_load, short_load) = (start_load(PERMANENT_STREAM, 200), start_load(SHORT_STREAM, 2_000));
     let mut compacted_files = 0;
     for _ in 0..KILLS {
         std::thread::sleep(Duration::from_millis(rng.random_range(50..700)));
         let victim = REGIONS[rng.random_range(0..REGIONS.len())];
-        compacted_files += settled_file_count(&cluster, victim);
+        compacted_files += compacted_file_count(&cluster, victim);
         cluster.kill9(victim);
         cluster.launch(victim);
         if rng.random_bool(0.2) {

@@ -25,10 +25,10 @@ fn new_runtime() -> Runtime {
 
 /// Returns the sum of a link metric over all of a node's links.
 fn link_metric(cluster: &TestCluster, node: &str, name: &str) -> u64 {
-    let (_, text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
+    let (_, metrics_text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
     let name = format!("meridian_link_{name}{{");
-    let values = text.lines().filter(|line| line.starts_with(&name));
-    values.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+    let metric_lines = metrics_text.lines().filter(|line| line.starts_with(&name));
+    metric_lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
 }
 
 /// Returns how often a node's links were lost, according to its log, and how often they stalled.

@@ -87,8 +87,8 @@ fn check_worker_sees_stall(cluster: &TestCluster) -> Result<(), String> {
 
 fn assert_gauge(cluster: &TestCluster, name: &str, value: u32) {
     let (_, metrics) = get(cluster.admin_url("eu"), "/metrics").expect("metrics");
-    let line = format!("meridian_{name}{{source=\"us\"}} {value}\n");
-    assert!(metrics.contains(&line), "{line} is not in {metrics}");
+    let expected_line = format!("meridian_{name}{{source=\"us\"}} {value}\n");
+    assert!(metrics.contains(&expected_line), "{expected_line} is not in {metrics}");
 }
 
 fn assert_gap_and_plain_events(output: &CommandOutput) {

@@ -51,8 +51,8 @@ fn enable_fast_retention(cluster_dir: &Path) {
         .flatten()
         .map(|entry| entry.path().join("node.toml"));
     for file in files.filter(|file| file.exists()) {
-        let text = std::fs::read_to_string(&file).expect("node.toml is readable");
-        let mut table: toml::Table = text.parse().expect("node.toml is valid TOML");
+        let config_toml = std::fs::read_to_string(&file).expect("node.toml is readable");
+        let mut table: toml::Table = config_toml.parse().expect("node.toml is valid TOML");
         let storage = table["storage"].as_table_mut().expect("a section");
         storage.insert("retention_check_every".to_owned(), "100ms".into());
         storage.insert("dropped_leaves_within".to_owned(), "0s".into());
@@ -60,25 +60,26 @@ fn enable_fast_retention(cluster_dir: &Path) {
     }
 }
 
-fn settled_file_count(cluster: &TestCluster, region: &str) -> u64 {
+fn compacted_file_count(cluster: &TestCluster, region: &str) -> u64 {
     let (_, text) = get(cluster.admin_url(region), "/metrics").expect("the node is running");
-    let count = text.lines().find_map(|line| line.strip_prefix("meridian_settled_files_total "));
-    count.map_or(0, |count| count.parse().expect("an integer"))
+    let metric_value = text.lines().find_map(|line| line.strip_prefix("meridian_settled_files_total "));
+    metric_value.map_or(0, |metric_value| metric_value.parse().expect("an integer"))
 }
 
 /// Drops most of a stream by retention, and waits until every region has dropped events and compacted a volume file.
-fn force_file_settling(cluster: &TestCluster, stream: &str) {
+fn force_file_compaction(cluster: &TestCluster, stream: &str) {
     let regions = cluster.regions();
-    let settled_before: Vec<u64> = regions.iter().map(|region| settled_file_count(cluster, region)).collect();
+    let compacted_before: Vec<u64> =
+        regions.iter().map(|region| compacted_file_count(cluster, region)).collect();
     let events_before = consume(cluster, "us", stream, "start").len();
     let _ = cluster.cli(&["stream", "update", stream, "--retention-bytes", "2MiB", "--yes"]).ok();
-    for (region, settled_before) in regions.iter().zip(settled_before) {
+    for (region, compacted_before) in regions.iter().zip(compacted_before) {
         wait_until(&format!("{region} settles a file"), TIMEOUT, || {
-            let settled_count = settled_file_count(cluster, region);
-            if settled_count > settled_before {
+            let compacted_count = compacted_file_count(cluster, region);
+            if compacted_count > compacted_before {
                 Ok(())
             } else {
-                Err(format!("{settled_count} files are settled"))
+                Err(format!("{compacted_count} files are settled"))
             }
         });
         wait_until(&format!("{region} drops events"), TIMEOUT, || {
@@ -232,7 +233,8 @@ fn open_release_cluster(release: &str) -> TestCluster {
     })
 }
 
-/// Returns the `meridian-founding` ID that the node in us sends to the cluster's owner.
+/// Returns the ID in the `meridian-founding` response header, which the node in region `us` sends to the cluster's
+/// owner.
 fn founding_id(cluster: &TestCluster) -> String {
     let key = std::fs::read_to_string(cluster.path("keys/owner")).expect("the archive has the key");
     let mut request = tonic::Request::new(v1::GetTopologyRequest::default());
@@ -282,10 +284,10 @@ fn check_events_and_continue(cluster: &mut TestCluster) -> String {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(resend_last_batches(cluster.endpoint("us").to_owned(), "orders", 1));
 
-    // In a cluster of 0.1.0, the first deletion raises the feature level.
+    // In a cluster created by release 0.1.0, the first stream deletion raises the feature level.
     let _ = cluster.cli(&["stream", "delete", "grown"]).ok();
     cluster.publish("eu", "orders", &["1".to_owned(), "2".to_owned()], &[]);
-    force_file_settling(cluster, "large");
+    force_file_compaction(cluster, "large");
     let listener = format!("127.0.0.1:{}", free_ports(1)[0]);
     cluster.edit_config("us", |config| {
         let listen = config["listen"].as_table_mut().expect("a section");
@@ -316,8 +318,8 @@ fn data_of_release_0_1_0_opens_and_keeps_working() {
     let mut cluster = open_release_cluster("0.1.0");
     let listener = check_events_and_continue(&mut cluster);
 
-    // The first Kafka transaction raises the feature level again. Its commit marker also raises the format of every
-    // index that it reaches.
+    // The first Kafka transaction raises the cluster's feature level again. Each node that stores the transaction's
+    // commit marker also upgrades its index format.
     wait_for_index_format(&cluster, 3);
     assert!(feature_level(&cluster) < 10);
     let events_before = consume(&cluster, "eu", "orders", "start");
@@ -390,7 +392,8 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     let _ = run_as_owner("group update orders shared --scope global --region us").ok();
     let _ = run_as_owner("group update orders local --scope global --region us").failed_with(&["node 99"]);
 
-    // A create whose deletion protection is rejected leaves no new group behind and keeps existing ones.
+    // If `--deletion-protection` is rejected, the create command must leave no new group behind, and must not delete
+    // an existing group.
     for create in ["group create orders guarded", "queue create orders guarded", "group create orders local"]
     {
         let _ =
@@ -399,8 +402,8 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     }
     let _ = run_as_owner("group describe orders local --region us").ok();
 
-    // Trim job 2, which is a dead letter. It cannot be redriven, because the older node could not deliver it from the
-    // dead letter's content.
+    // Trim job 2, which was dead-lettered, from its stream. The job then cannot be redriven (queued again), because
+    // the older node cannot deliver a job from its copy in the dead-letter stream.
     let _ = run_as_owner("stream trim jobs --before now --yes --region us").ok();
     let redrive_response = wait_until("the redrive meets the letter", TIMEOUT, || {
         let response: Value = run_as_owner("queue redrive jobs workers --region us --json").ok().json();

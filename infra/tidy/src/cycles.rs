@@ -151,8 +151,8 @@ mod tests {
     #[test]
     fn ignores_tests_strings_and_parent_child_imports() {
         let root = ("lib.rs", "mod a; mod b; pub const N: u8 = 1; use b::B;");
-        let a = ("a.rs", "mod part; use crate::b::B; struct A;");
-        let part = ("a/part.rs", "use super::A; use crate::b::B;");
+        let file_a = ("a.rs", "mod part; use crate::b::B; struct A;");
+        let child_of_a = ("a/part.rs", "use super::A; use crate::b::B;");
         for b in [
             "use crate::N; use std::a::A;",
             "/// [`crate::a::A`]\nfn b() { \"crate::a::A\"; }",
@@ -161,7 +161,7 @@ mod tests {
             "#[cfg(test)] use crate::a::A; struct B;",
         ] {
             let tests = ("b_tests.rs", "use crate::a::A;");
-            assert!(cycles_in(&[root, a, part, tests, ("b.rs", b)]).is_empty(), "{b}");
+            assert!(cycles_in(&[root, file_a, child_of_a, tests, ("b.rs", b)]).is_empty(), "{b}");
         }
     }
 

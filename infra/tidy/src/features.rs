@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Violation;
-use crate::manifest::{HACK, Manifest};
+use crate::manifest::{Manifest, WORKSPACE_HACK_CRATE};
 
 const WORKSPACE_HACK_MANIFEST: &str = "infra/workspace-hack/Cargo.toml";
 /// Crates that need not depend on `workspace-hack`. `base2histogram` cannot, because `workspace-hack` depends on it.
-const WORKSPACE_HACK_EXEMPT: [&str; 3] = [HACK, "meridian-benches", "base2histogram"];
+const WORKSPACE_HACK_EXEMPT: [&str; 3] = [WORKSPACE_HACK_CRATE, "meridian-benches", "base2histogram"];
 
 /// The feature sets of each third-party package, by name and version. A package can have two: Cargo resolves the dependencies of
 /// build scripts and procedural macros separately.
@@ -34,13 +34,13 @@ impl FeatureTree {
 /// Reports packages that `workspace-hack` lacks or builds with other features than the whole workspace does. Packages
 /// used only by benchmarks may be absent.
 pub fn check_features(
-    hack: &FeatureTree,
+    workspace_hack: &FeatureTree,
     workspace: &FeatureTree,
     without_benches: &FeatureTree,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (package, workspace_features) in &workspace.0 {
-        let problem = match hack.0.get(package) {
+        let problem = match workspace_hack.0.get(package) {
             None if without_benches.0.contains_key(package) => {
                 format!("{package} is missing: add it, or the crate that pulls it in,")
             }
@@ -65,10 +65,10 @@ pub fn check_hack_dependents(manifest: &Manifest) -> Vec<Violation> {
         .packages
         .iter()
         .filter(|package| !WORKSPACE_HACK_EXEMPT.contains(&package.name.as_str()))
-        .filter(|package| package.dependencies.iter().all(|dependency| dependency.name != HACK))
+        .filter(|package| package.dependencies.iter().all(|dependency| dependency.name != WORKSPACE_HACK_CRATE))
         .map(|package| Violation {
             location: package.name.clone(),
-            message: format!("add `{HACK}.workspace = true` to [dev-dependencies], so that its tests share the workspace's build"),
+            message: format!("add `{WORKSPACE_HACK_CRATE}.workspace = true` to [dev-dependencies], so that its tests share the workspace's build"),
         })
         .collect()
 }
@@ -77,35 +77,41 @@ pub fn check_hack_dependents(manifest: &Manifest) -> Vec<Violation> {
 mod tests {
     use super::*;
 
-    fn violations_text(hack: &str, workspace: &str, without_benches: &str) -> String {
-        let manifest = Manifest::with_one_dependency("member", HACK, Some("dev"));
-        let tree = |output| FeatureTree::parse(output, &manifest);
-        let violations = check_features(&tree(hack), &tree(workspace), &tree(without_benches));
+    fn violations_text(workspace_hack: &str, workspace: &str, without_benches: &str) -> String {
+        let manifest = Manifest::with_one_dependency("member", WORKSPACE_HACK_CRATE, Some("dev"));
+        let parse_tree = |output| FeatureTree::parse(output, &manifest);
+        let violations =
+            check_features(&parse_tree(workspace_hack), &parse_tree(workspace), &parse_tree(without_benches));
         violations.iter().map(Violation::to_string).collect()
     }
 
     #[test]
     fn ignores_workspace_members_and_cargo_tree_annotations() {
-        let hack = "a v1.0.0 std\nb v1.0.0 (proc-macro) \n";
+        let workspace_hack = "a v1.0.0 std\nb v1.0.0 (proc-macro) \n";
         let workspace_tree = "member v0.1.0 (/a b) fake\na v1.0.0 std (*)\n\nb v1.0.0 (proc-macro)  (*)\n";
-        assert_eq!(violations_text(hack, workspace_tree, workspace_tree), "");
+        assert_eq!(violations_text(workspace_hack, workspace_tree, workspace_tree), "");
     }
 
     #[test]
     fn reports_feature_missing_from_hack() {
-        let hack = "a v1.0.0 (proc-macro) std";
-        assert!(violations_text(hack, "a v1.0.0 (proc-macro) serde,std", hack).contains("serde,std"));
+        let workspace_hack = "a v1.0.0 (proc-macro) std";
         assert!(
-            violations_text(hack, "a v1.0.0 std\na v1.0.0 alloc", hack).contains("alloc"),
+            violations_text(workspace_hack, "a v1.0.0 (proc-macro) serde,std", workspace_hack)
+                .contains("serde,std")
+        );
+        assert!(
+            violations_text(workspace_hack, "a v1.0.0 std\na v1.0.0 alloc", workspace_hack).contains("alloc"),
             "a second feature set"
         );
     }
 
     #[test]
     fn only_benchmark_packages_may_be_missing() {
-        let (hack, workspace_tree) = ("a v1.0.0 ", "a v1.0.0 \na v2.0.0 ");
-        assert!(violations_text(hack, workspace_tree, workspace_tree).contains("a v2.0.0 is missing"));
-        assert_eq!(violations_text(hack, workspace_tree, hack), "");
+        let (workspace_hack, workspace_tree) = ("a v1.0.0 ", "a v1.0.0 \na v2.0.0 ");
+        assert!(
+            violations_text(workspace_hack, workspace_tree, workspace_tree).contains("a v2.0.0 is missing")
+        );
+        assert_eq!(violations_text(workspace_hack, workspace_tree, workspace_hack), "");
     }
 
     #[test]
@@ -113,7 +119,7 @@ mod tests {
         let violation_count = |package, dependency| {
             check_hack_dependents(&Manifest::with_one_dependency(package, dependency, Some("dev"))).len()
         };
-        assert_eq!(violation_count("meridian-types", HACK), 0);
+        assert_eq!(violation_count("meridian-types", WORKSPACE_HACK_CRATE), 0);
         assert_eq!(violation_count("meridian-types", "serde"), 1);
         assert_eq!(violation_count("meridian-benches", "serde"), 0);
     }

@@ -1,7 +1,7 @@
 //! Checks that crates depend only on lower layers and avoid their forbidden libraries.
 
 use crate::Violation;
-use crate::manifest::{HACK, Manifest};
+use crate::manifest::{Manifest, WORKSPACE_HACK_CRATE};
 
 /// The dependency rule of one crate.
 #[derive(Clone, Copy, Debug)]
@@ -466,7 +466,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule { name: "meridian-tidy", may_import: &[], forbidden_libraries: &ASYNC_AND_NETWORK_LIBRARIES },
-    LayerRule { name: HACK, may_import: &[], forbidden_libraries: &[] },
+    LayerRule { name: WORKSPACE_HACK_CRATE, may_import: &[], forbidden_libraries: &[] },
     LayerRule { name: "base2histogram", may_import: &[], forbidden_libraries: &ASYNC_AND_NETWORK_LIBRARIES },
 ];
 
@@ -513,29 +513,33 @@ const UNSHIPPED_CRATES: [&str; 2] = ["meridian-chaos-live", "meridian-sim"];
 pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
     let mut violations = Vec::new();
     for package in &manifest.packages {
-        let mut report =
+        let mut report_violation =
             |message: String| violations.push(Violation { location: package.name.clone(), message });
         let Some(rule) = LAYER_RULES.iter().find(|rule| rule.name == package.name) else {
-            report("has no layer rule: add one to LAYER_RULES in infra/tidy/src/layers.rs".to_owned());
+            report_violation(
+                "has no layer rule: add one to LAYER_RULES in infra/tidy/src/layers.rs".to_owned(),
+            );
             continue;
         };
         for dependency in &package.dependencies {
             let name = dependency.name.as_str();
             let is_dev = dependency.kind.as_deref() == Some("dev");
-            if name == HACK {
+            if name == WORKSPACE_HACK_CRATE {
                 if !is_dev && !UNSHIPPED_CRATES.contains(&rule.name) {
-                    report(format!("move {HACK} to [dev-dependencies]: shipped code must not depend on it"));
+                    report_violation(format!(
+                        "move {WORKSPACE_HACK_CRATE} to [dev-dependencies]: shipped code must not depend on it"
+                    ));
                 }
             } else if name.starts_with("meridian-") {
                 let is_allowed = rule.may_import.contains(&name)
                     || (is_dev && (name == package.name || !is_higher_layer(name, rule)));
                 if !is_allowed {
-                    report(format!(
+                    report_violation(format!(
                         "may not import {name}: crates may import only lower layers (docs/architecture.md)"
                     ));
                 }
             } else if rule.forbidden_libraries.contains(&name) && !is_dev && dependency.kind.is_none() {
-                report(format!("may not depend on {name} (docs/architecture.md)"));
+                report_violation(format!("may not depend on {name} (docs/architecture.md)"));
             }
         }
     }
@@ -575,10 +579,10 @@ mod tests {
 
     #[test]
     fn shipped_crates_may_have_workspace_hack_only_as_dev_dependency() {
-        assert_eq!(violation_count("meridian-sdk", HACK, Some("dev")), 0);
-        assert_eq!(violation_count("meridian-sdk", HACK, None), 1);
-        assert_eq!(violation_count("meridian-sdk", HACK, Some("build")), 1);
-        assert_eq!(violation_count("meridian-sim", HACK, None), 0);
+        assert_eq!(violation_count("meridian-sdk", WORKSPACE_HACK_CRATE, Some("dev")), 0);
+        assert_eq!(violation_count("meridian-sdk", WORKSPACE_HACK_CRATE, None), 1);
+        assert_eq!(violation_count("meridian-sdk", WORKSPACE_HACK_CRATE, Some("build")), 1);
+        assert_eq!(violation_count("meridian-sim", WORKSPACE_HACK_CRATE, None), 0);
     }
 
     #[test]

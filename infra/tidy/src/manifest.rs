@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 /// The crate that unifies the features of third-party crates in development builds.
-pub(crate) const HACK: &str = "meridian-workspace-hack";
+pub(crate) const WORKSPACE_HACK_CRATE: &str = "meridian-workspace-hack";
 
 /// The members of a workspace and their dependencies.
 #[derive(Clone, Debug, Deserialize)]
@@ -32,7 +32,7 @@ pub(crate) struct Dependency {
 
 impl Dependency {
     /// Returns the name under which `Cargo.toml` lists this dependency.
-    pub fn key(&self) -> &str {
+    pub fn manifest_key(&self) -> &str {
         self.rename.as_deref().unwrap_or(&self.name)
     }
 }

@@ -180,12 +180,12 @@ impl Module {
 
 /// Returns the number of tokens in the next item, including its attributes.
 fn item_token_count(tokens: &[TokenTree]) -> usize {
-    let is_end = |token: &TokenTree| match token {
+    let is_item_end = |token: &TokenTree| match token {
         TokenTree::Punct(punct) => punct.as_char() == ';',
         TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
         _ => false,
     };
-    tokens.iter().position(is_end).map_or(tokens.len(), |end| end + 1)
+    tokens.iter().position(is_item_end).map_or(tokens.len(), |end| end + 1)
 }
 
 /// Whether the tokens start with `::`.

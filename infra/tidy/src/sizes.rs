@@ -40,11 +40,11 @@ fn is_test_file(path: &str) -> bool {
 /// The name of the type whose `impl` block starts on this line.
 fn implemented_type(line: &str) -> Option<&str> {
     let header = line.strip_prefix("impl").filter(|rest| rest.starts_with([' ', '<']))?;
-    let target = match header.rsplit_once(" for ") {
-        Some((_, target)) => target,
+    let self_type = match header.rsplit_once(" for ") {
+        Some((_, self_type)) => self_type,
         None => header.split_once("> ").filter(|_| header.starts_with('<')).map_or(header, |(_, rest)| rest),
     };
-    target.trim_start().split(['<', ' ']).next()
+    self_type.trim_start().split(['<', ' ']).next()
 }
 
 #[cfg(test)]

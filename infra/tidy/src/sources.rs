@@ -77,19 +77,22 @@ pub const PURE_CORES: &[&str] = &[
 /// Checks one Rust file; `path` is relative to the repository.
 pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
     let mut violations = Vec::new();
-    let mut report = |message: String| violations.push(Violation { location: path.to_owned(), message });
+    let mut report_violation =
+        |message: String| violations.push(Violation { location: path.to_owned(), message });
     let line_count = text.lines().count();
     if line_count > MAX_FILE_LINES && !text.contains("// Long because ") {
-        report(format!("{line_count} lines: split the file, or justify it in a line `// Long because …`"));
+        report_violation(format!(
+            "{line_count} lines: split the file, or justify it in a line `// Long because …`"
+        ));
     }
     if !text.starts_with("//!") && !path.contains("/fuzz/") {
-        report("has no `//!` header: add one sentence that describes the file".to_owned());
+        report_violation("has no `//!` header: add one sentence that describes the file".to_owned());
     }
     for line in lines_with_debug_fields(text) {
-        report(format!("line {line}: operators read this log: format the field with `%`, not `?`"));
+        report_violation(format!("line {line}: operators read this log: format the field with `%`, not `?`"));
     }
     if text.contains("rng_seed") && !path.starts_with("infra/tidy/") {
-        report(
+        report_violation(
             "remove `rng_seed`: PROPTEST_RNG_SEED in .cargo/config.toml seeds all property tests".to_owned(),
         );
     }
@@ -99,7 +102,7 @@ pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
         for (line_index, line) in non_test_source.lines().enumerate() {
             let code = line.split("//").next().unwrap_or(line);
             if let Some(name) = FORBIDDEN_IN_CORES.iter().find(|name| code.contains(**name)) {
-                report(format!("line {}: a pure core must not use {name}", line_index + 1));
+                report_violation(format!("line {}: a pure core must not use {name}", line_index + 1));
             }
         }
     }
@@ -108,7 +111,7 @@ pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
 
 /// Returns the line numbers of operator-facing log calls that have a `Debug` field, such as `?limit`.
 fn lines_with_debug_fields(text: &str) -> Vec<usize> {
-    let is_debug = |fields: &str| {
+    let has_debug_field = |fields: &str| {
         let mut fields = fields.split('?');
         let mut text_before = fields.next().unwrap_or_default();
         fields.any(|text_after| {
@@ -121,7 +124,7 @@ fn lines_with_debug_fields(text: &str) -> Vec<usize> {
         .iter()
         .flat_map(|call| text.match_indices(call).map(|(byte_offset, call)| byte_offset + call.len()))
         // A log call's fields precede its message, so scan only up to the first quote.
-        .filter(|byte_offset| is_debug(text[*byte_offset..].split('"').next().unwrap_or_default()))
+        .filter(|byte_offset| has_debug_field(text[*byte_offset..].split('"').next().unwrap_or_default()))
         .map(|byte_offset| text[..byte_offset].lines().count())
         .collect();
     lines.sort_unstable();

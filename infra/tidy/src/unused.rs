@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proc_macro2::{TokenStream, TokenTree};
 
 use crate::Violation;
-use crate::manifest::{HACK, Manifest};
+use crate::manifest::{Manifest, WORKSPACE_HACK_CRATE};
 use crate::modules::{expand_use_tree, starts_with_path_separator};
 
 /// Dependencies that only generated code names, as (crate, dependency).
@@ -22,7 +22,7 @@ pub fn check_unused(
     sources: &BTreeMap<String, String>,
 ) -> Result<Vec<Violation>, String> {
     let mut violations = Vec::new();
-    for package in manifest.packages.iter().filter(|package| package.name != HACK) {
+    for package in manifest.packages.iter().filter(|package| package.name != WORKSPACE_HACK_CRATE) {
         let file = package.manifest_path.strip_prefix(&manifest.workspace_root);
         let file = file.map_err(|error| format!("{}: {error}", package.name))?.to_string_lossy();
         let used_in =
@@ -31,11 +31,13 @@ pub fn check_unused(
         let used_in_tests = used_in(&["tests/", "benches/", "examples/"])?;
         let used_in_build = used_in(&["build.rs"])?;
         for dependency in &package.dependencies {
-            let key = dependency.key();
-            if key == HACK || USED_BY_GENERATED_CODE.contains(&(package.name.as_str(), key)) {
+            let manifest_key = dependency.manifest_key();
+            if manifest_key == WORKSPACE_HACK_CRATE
+                || USED_BY_GENERATED_CODE.contains(&(package.name.as_str(), manifest_key))
+            {
                 continue;
             }
-            let name = key.replace('-', "_");
+            let name = manifest_key.replace('-', "_");
             let remedy = match dependency.kind.as_deref() {
                 Some("build") if used_in_build.contains(&name) => continue,
                 Some("build") => "is unused: remove it from [build-dependencies]",
@@ -49,7 +51,8 @@ pub fn check_unused(
                     "is unused: remove it from [dependencies] (if generated code uses it, list it in infra/tidy/src/unused.rs)"
                 }
             };
-            violations.push(Violation { location: file.to_string(), message: format!("{key} {remedy}") });
+            violations
+                .push(Violation { location: file.to_string(), message: format!("{manifest_key} {remedy}") });
         }
     }
     Ok(violations)
@@ -57,9 +60,11 @@ pub fn check_unused(
 
 /// Reports the keys of `[workspace.dependencies]` that no crate other than the workspace hack depends on.
 pub fn check_workspace_dependencies(manifest: &Manifest, dependency_names: &[&str]) -> Vec<Violation> {
-    let members = manifest.packages.iter().filter(|package| package.name != HACK);
-    let used_dependencies: BTreeSet<&str> =
-        members.flat_map(|package| &package.dependencies).map(|dependency| dependency.key()).collect();
+    let members = manifest.packages.iter().filter(|package| package.name != WORKSPACE_HACK_CRATE);
+    let used_dependencies: BTreeSet<&str> = members
+        .flat_map(|package| &package.dependencies)
+        .map(|dependency| dependency.manifest_key())
+        .collect();
     dependency_names.iter()
         .filter(|key| !used_dependencies.contains(**key))
         .map(|key| Violation {
@@ -174,16 +179,22 @@ mod tests {
 
     #[test]
     fn each_kind_of_dependency_is_used_by_its_own_files() {
-        let check = |kind, file| violations_text(kind, &[(file, "use tokio_util::A;")]);
-        assert!(check(None, "member/tests/a/main.rs").contains("move it to [dev-dependencies]"));
-        assert!(check(None, "member/build.rs").contains("remove it from [dependencies]"));
-        assert!(check(None, "member/nested/src/lib.rs").contains("remove it from [dependencies]"));
+        let violations_for_file = |kind, file| violations_text(kind, &[(file, "use tokio_util::A;")]);
+        assert!(
+            violations_for_file(None, "member/tests/a/main.rs").contains("move it to [dev-dependencies]")
+        );
+        assert!(violations_for_file(None, "member/build.rs").contains("remove it from [dependencies]"));
+        assert!(
+            violations_for_file(None, "member/nested/src/lib.rs").contains("remove it from [dependencies]")
+        );
         for file in ["member/src/lib.rs", "member/tests/a/main.rs", "member/benches/a.rs"] {
-            assert_eq!(check(Some("dev"), file), "");
-            assert!(check(Some("build"), file).contains("remove it from [build-dependencies]"));
+            assert_eq!(violations_for_file(Some("dev"), file), "");
+            assert!(violations_for_file(Some("build"), file).contains("remove it from [build-dependencies]"));
         }
-        assert_eq!(check(Some("build"), "member/build.rs"), "");
-        assert!(check(Some("dev"), "member/build.rs").contains("remove it from [dev-dependencies]"));
+        assert_eq!(violations_for_file(Some("build"), "member/build.rs"), "");
+        assert!(
+            violations_for_file(Some("dev"), "member/build.rs").contains("remove it from [dev-dependencies]")
+        );
     }
 
     #[test]
@@ -199,10 +210,10 @@ mod tests {
 
     #[test]
     fn dependency_of_only_workspace_hack_is_unused() {
-        let unused = |package| {
+        let unused_violations = |package| {
             check_workspace_dependencies(&Manifest::with_one_dependency(package, "tokio", None), &["tokio"])
         };
-        assert_eq!(unused("a").len(), 0);
-        assert_eq!(unused(HACK).len(), 1);
+        assert_eq!(unused_violations("a").len(), 0);
+        assert_eq!(unused_violations(WORKSPACE_HACK_CRATE).len(), 1);
     }
 }

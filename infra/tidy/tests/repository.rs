@@ -57,15 +57,15 @@ fn dependencies_are_used() {
 #[test]
 fn features_are_unified() {
     let manifest = load_manifest();
-    let tree = |selection: &str| {
+    let load_feature_tree = |selection: &str| {
         let arguments =
             format!("tree --offline --locked --color never --prefix none -e normal,build,dev {selection}");
         FeatureTree::parse(&run_cargo(&arguments, &["--format", "{p} {f}"]), &manifest)
     };
     let mut violations = check_features(
-        &tree("-p meridian-workspace-hack"),
-        &tree("--workspace"),
-        &tree("--workspace --exclude meridian-benches"),
+        &load_feature_tree("-p meridian-workspace-hack"),
+        &load_feature_tree("--workspace"),
+        &load_feature_tree("--workspace --exclude meridian-benches"),
     );
     violations.extend(check_hack_dependents(&manifest));
     assert_no_violations(&violations);
@@ -74,10 +74,10 @@ fn features_are_unified() {
 #[test]
 fn crates_respect_layers() {
     assert_no_violations(&check_layers(&load_manifest()));
-    let text = cargo_metadata();
+    let metadata_json = cargo_metadata();
     for rule in LAYER_RULES {
         assert!(
-            text.contains(&format!("\"name\":\"{}\"", rule.name)),
+            metadata_json.contains(&format!("\"name\":\"{}\"", rule.name)),
             "LAYER_RULES lists {}, which is not a workspace crate",
             rule.name
         );

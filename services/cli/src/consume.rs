@@ -282,8 +282,8 @@ async fn read_and_print(
                 }
             }
             Item::Mark(mark) if mark.caught_up && args.until_caught_up => return Ok(Exit::Ok),
-            // A lane that starts at or past its end offset yields no events, so use the cursor in each progress mark
-            // to finish it.
+            // A lane that starts at or past its end offset yields no events. Detect that such a lane is finished from
+            // the cursor in each progress message.
             Item::Mark(mark) => {
                 if let Some(end_offsets) = &mut end_offsets {
                     mark.cursor
@@ -420,9 +420,9 @@ mod tests {
         let mut cursor = Cursor::start(StreamId(7));
         cursor.set(Origin::first(RegionId(1)), Partition(2), Offset(3));
         assert_eq!(parse_start_position(&cursor.to_string()), Ok(StartFrom::Cursor(cursor.clone())));
-        let mut truncated = cursor.to_string();
-        truncated.pop();
-        assert!(parse_start_position(&truncated).unwrap_err().contains("invalid or corrupted cursor"));
+        let mut truncated_cursor = cursor.to_string();
+        truncated_cursor.pop();
+        assert!(parse_start_position(&truncated_cursor).unwrap_err().contains("invalid or corrupted cursor"));
         for invalid_input in ["", "yesterday", "1969-12-31T00:00:00Z", "99999999999999999999999"] {
             let message = parse_start_position(invalid_input).unwrap_err();
             assert!(message.contains("time"), "{invalid_input:?}: {message}");
@@ -437,10 +437,12 @@ mod tests {
             ..Stream::default()
         };
         let streams = [stream(7, "orders"), stream(9, "flights")];
-        let advice = |id| cursor_mismatch_advice(&Cursor::start(StreamId(id)), "orders", &streams);
-        assert_eq!(advice(7), None);
-        assert!(advice(9).unwrap().contains("belongs to stream flights and is valid only for that stream"));
-        let deleted = advice(4).unwrap();
+        let advice_for = |id| cursor_mismatch_advice(&Cursor::start(StreamId(id)), "orders", &streams);
+        assert_eq!(advice_for(7), None);
+        assert!(
+            advice_for(9).unwrap().contains("belongs to stream flights and is valid only for that stream")
+        );
+        let deleted = advice_for(4).unwrap();
         assert!(
             deleted.contains("(id 4)")
                 && deleted.contains("has id 7")

@@ -24,11 +24,11 @@ pub enum Command {
     /// Set the current context, which commands use when you do not specify a cluster.
     Use(NameArgs),
     /// List all contexts. An asterisk marks the current context.
-    List(List),
+    List(ListArgs),
     /// Show a context's settings.
-    Show(Show),
+    Show(ShowArgs),
     /// Rename a context.
-    Rename(Rename),
+    Rename(RenameArgs),
     /// Delete a context. The files that it refers to are not deleted.
     Delete(NameArgs),
 }
@@ -56,7 +56,7 @@ pub struct NameArgs {
 
 /// Arguments for `context list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListArgs {
     /// Print JSON, one object per line.
     #[arg(long)]
     json: bool,
@@ -64,7 +64,7 @@ pub struct List {
 
 /// Arguments for `context show`.
 #[derive(Debug, Args)]
-pub struct Show {
+pub struct ShowArgs {
     /// Name of the context. Default: the current context.
     #[arg(value_name = "CONTEXT")]
     name: Option<ContextName>,
@@ -75,7 +75,7 @@ pub struct Show {
 
 /// Arguments for `context rename`.
 #[derive(Debug, Args)]
-pub struct Rename {
+pub struct RenameArgs {
     /// Name of the context to rename.
     #[arg(value_name = "CONTEXT")]
     name: ContextName,
@@ -92,9 +92,9 @@ pub fn run(command: Command) -> Outcome {
             print_current(&name);
             Ok(Exit::Ok)
         }
-        Command::List(List { json }) => list(json),
+        Command::List(ListArgs { json }) => list(json),
         Command::Show(args) => show(&args),
-        Command::Rename(Rename { name, to }) => {
+        Command::Rename(RenameArgs { name, to }) => {
             update(&env_var, |contexts| contexts.rename(&name, to.clone()))?;
             eprintln!("renamed context {name} to {to}");
             Ok(Exit::Ok)
@@ -167,10 +167,10 @@ fn context_from_options(options: ConnectionOptions, base_context: Context) -> Re
 
 /// Makes a path absolute, because a context can be used from any directory.
 fn to_absolute_path(path: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
-    let absolute = |path: PathBuf| {
+    let make_absolute = |path: PathBuf| {
         std::path::absolute(&path).map_err(|error| Failure::input(format!("{}: {error}", path.display())))
     };
-    path.map(absolute).transpose()
+    path.map(make_absolute).transpose()
 }
 
 /// Checks that a client can be built from the context. Does not contact the cluster.
@@ -238,7 +238,7 @@ fn selection_note(current: &CurrentContext, env_override: Option<&&str>) -> Opti
     }
 }
 
-fn show(args: &Show) -> Outcome {
+fn show(args: &ShowArgs) -> Outcome {
     let contexts = contexts::load(&env_var)?;
     let current = current_context(&env_var, &contexts).map_err(Failure::from);
     let (name, is_current) = match &args.name {
@@ -300,9 +300,12 @@ mod tests {
         assert!(ca.is_absolute() && ca.ends_with("ca.pem"), "{}", ca.display());
         let mut billing_options = ConnectionOptions::default();
         billing_options.credentials.api_key_file = Some("/billing.key".into());
-        let derived = context_from_options(billing_options, base.clone()).unwrap();
-        assert_eq!((&derived.endpoints, derived.credentials.tls_ca), (&base.endpoints, Some(ca)));
-        assert_eq!(derived.credentials.api_key_file, Some("/billing.key".into()));
+        let derived_context = context_from_options(billing_options, base.clone()).unwrap();
+        assert_eq!(
+            (&derived_context.endpoints, derived_context.credentials.tls_ca),
+            (&base.endpoints, Some(ca))
+        );
+        assert_eq!(derived_context.credentials.api_key_file, Some("/billing.key".into()));
         assert!(
             context_from_options(ConnectionOptions::default(), Context::default())
                 .unwrap_err()
@@ -316,10 +319,10 @@ mod tests {
         let note_for = |current: CurrentContext, env_override: Option<&str>| {
             selection_note(&current, env_override.as_ref()).unwrap_or_default()
         };
-        let prod = || Ok(Some("prod".parse().unwrap()));
-        assert_eq!(note_for(prod(), None), "");
+        let prod_context = || Ok(Some("prod".parse().unwrap()));
+        assert_eq!(note_for(prod_context(), None), "");
         assert_eq!(
-            note_for(prod(), Some("MERIDIAN_CONTEXT")),
+            note_for(prod_context(), Some("MERIDIAN_CONTEXT")),
             "current context is prod, selected by MERIDIAN_CONTEXT"
         );
         assert!(note_for(Ok(None), None).contains("`meridian context use`"));
@@ -337,11 +340,11 @@ mod tests {
             validate(&context).unwrap_err().message
         };
         assert!(error_for(endpoint_options("https://a")).contains("no port"));
-        let mut plain = endpoint_options("http://a:1");
-        plain.credentials.tls_ca = Some("/nowhere/ca.pem".into());
-        assert!(error_for(plain.clone()).contains("https://"));
-        plain.endpoint = vec!["https://a:1".into()];
-        assert!(error_for(plain).contains("/nowhere/ca.pem"));
+        let mut plaintext_options = endpoint_options("http://a:1");
+        plaintext_options.credentials.tls_ca = Some("/nowhere/ca.pem".into());
+        assert!(error_for(plaintext_options.clone()).contains("https://"));
+        plaintext_options.endpoint = vec!["https://a:1".into()];
+        assert!(error_for(plaintext_options).contains("/nowhere/ca.pem"));
         assert_eq!(
             validate(&context_from_options(endpoint_options("https://a:1"), Context::default()).unwrap())
                 .map_err(|f| f.message),

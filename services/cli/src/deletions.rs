@@ -143,14 +143,14 @@ pub async fn recover(args: Recover) -> Outcome {
     while !progress.is_empty() {
         match consumer.next().await? {
             Item::Event(event) if progress.mark_handled(event.lane, event.offset, event.offset.plus(1)) => {
-                let republished = Event {
+                let republished_event = Event {
                     key: event.key,
                     value: event.value,
                     headers: event.headers,
                     timestamp: Some(event.timestamp),
                     partition: None,
                 };
-                publisher.send(republished).await?;
+                publisher.send(republished_event).await?;
                 republished_count += 1;
                 if republished_count % CHECKPOINT_EVENTS == 0 {
                     checkpoint(&admin, id, &publisher, &mut progress).await?;
@@ -229,8 +229,8 @@ impl RecoveryProgress {
     }
 
     fn take_uncheckpointed(&mut self) -> Vec<StrayEvents> {
-        let unsettled = std::mem::take(&mut self.uncheckpointed_offsets).into_iter();
-        unsettled
+        let advanced_lanes = std::mem::take(&mut self.uncheckpointed_offsets).into_iter();
+        advanced_lanes
             .map(|(lane, next)| StrayEvents {
                 lane: Some(lane.into()),
                 next: next.0,
@@ -260,14 +260,18 @@ mod tests {
             next,
         };
         let mut progress = RecoveryProgress::new(&[stray(1, 5, 7), stray(2, 0, 9), stray(3, 4, 4)]).unwrap();
-        let accept = |progress: &mut RecoveryProgress, region, offset| {
+        let mark_offset_handled = |progress: &mut RecoveryProgress, region, offset| {
             progress.mark_handled(lane(region), Offset(offset), Offset(offset + 1))
         };
-        assert!(accept(&mut progress, 1, 5) && !accept(&mut progress, 4, 0) && !accept(&mut progress, 3, 4));
+        assert!(
+            mark_offset_handled(&mut progress, 1, 5)
+                && !mark_offset_handled(&mut progress, 4, 0)
+                && !mark_offset_handled(&mut progress, 3, 4)
+        );
         assert_eq!(progress.take_uncheckpointed().iter().map(|stray| stray.next).collect::<Vec<_>>(), [6]);
         assert_eq!(progress.take_uncheckpointed(), []);
-        assert!(accept(&mut progress, 1, 6));
-        assert!(!accept(&mut progress, 1, 7), "the event is past the requested range");
+        assert!(mark_offset_handled(&mut progress, 1, 6));
+        assert!(!mark_offset_handled(&mut progress, 1, 7), "the event is past the requested range");
         // The gap extends past the lane's end offset.
         assert!(progress.mark_handled(lane(2), Offset(0), Offset(20)) && progress.is_empty());
         assert_eq!(progress.take_uncheckpointed().iter().map(|stray| stray.next).collect::<Vec<_>>(), [7, 9]);

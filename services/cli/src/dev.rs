@@ -69,10 +69,10 @@ pub fn to_failure(error: DevError) -> Failure {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let stop = CancellationToken::new();
-    Signals::cancel_on_signal(stop.clone())?;
+    let shutdown_token = CancellationToken::new();
+    Signals::cancel_on_signal(shutdown_token.clone())?;
     if args.until_stdin_ends {
-        serve::cancel_on_stdin_eof(stop.clone());
+        serve::cancel_on_stdin_eof(shutdown_token.clone());
     }
     let launcher = if args.processes { process_launcher()? } else { in_process_launcher()? };
     let options = DevOptions {
@@ -86,7 +86,7 @@ pub async fn run(args: Args) -> Outcome {
         ..DevOptions::new(args.data)
     };
     let (event_tx, mut events) = mpsc::unbounded_channel();
-    let printer = tokio::spawn(async move {
+    let printer_task = tokio::spawn(async move {
         while let Some(event) = events.recv().await {
             eprintln!("{event}");
         }
@@ -94,7 +94,7 @@ pub async fn run(args: Args) -> Outcome {
     let cluster = tokio::select! {
         cluster = LocalCluster::start(options, launcher, event_tx) => cluster.map_err(to_failure)?,
         // Dropping the cluster stops in-process nodes. Child processes exit when their stdin closes.
-        () = stop.cancelled() => return Ok(Exit::Interrupted),
+        () = shutdown_token.cancelled() => return Ok(Exit::Interrupted),
     };
     if args.secure
         && let Err(failure) = update_node_addresses(&cluster).await
@@ -105,10 +105,10 @@ pub async fn run(args: Args) -> Outcome {
         );
     }
     print_summary(&cluster)?;
-    stop.cancelled().await;
+    shutdown_token.cancelled().await;
     eprintln!("shutting down");
     cluster.stop().await;
-    let _ = printer.await;
+    let _ = printer_task.await;
     Ok(Exit::Ok)
 }
 
@@ -181,10 +181,10 @@ pub fn process_launcher() -> Result<Launcher, Failure> {
 
 fn in_process_launcher() -> Result<Launcher, Failure> {
     abort_on_panic();
-    let level = std::env::var("MERIDIAN_LOG").unwrap_or_else(|_| "warn".to_owned());
-    let section = LogSection { level, format: LogFormat::Text };
-    log::init(&section).map_err(|error| Failure::input(error.to_string()))?;
-    Ok(Launcher::InProcess(Arc::new(|config, stop| {
-        Box::pin(async move { Box::pin(serve_node(config, stop)).await.map_err(NodeError::from) })
+    let log_level = std::env::var("MERIDIAN_LOG").unwrap_or_else(|_| "warn".to_owned());
+    let log_config = LogSection { level: log_level, format: LogFormat::Text };
+    log::init(&log_config).map_err(|error| Failure::input(error.to_string()))?;
+    Ok(Launcher::InProcess(Arc::new(|config, shutdown_token| {
+        Box::pin(async move { Box::pin(serve_node(config, shutdown_token)).await.map_err(NodeError::from) })
     })))
 }

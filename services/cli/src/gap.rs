@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn lists_missing_offsets_and_reason() {
-        let gap = |first, next, unasked: &[&str], is_expired| RegionGap {
+        let build_gap = |first, next, unasked: &[&str], is_expired| RegionGap {
             stream: "orders".into(),
             origin_region: "us".into(),
             first,
@@ -166,11 +166,15 @@ mod tests {
             is_expired,
             ..RegionGap::default()
         };
-        let recoverable_gap = RegionGap { held_by: vec!["ap".into()], ..gap(7, 8, &["ap"], true) };
-        let dropped_on_full_disk = RegionGap { dropped_early: true, ..gap(0, 7, &[], false) };
-        let rows =
-            [gap(1_000, 23_292, &[], true), gap(7, 8, &["ap"], false), recoverable_gap, dropped_on_full_disk];
-        let rows = rows.map(|gap| GapRow::new("eu", gap));
+        let recoverable_gap = RegionGap { held_by: vec!["ap".into()], ..build_gap(7, 8, &["ap"], true) };
+        let dropped_on_full_disk = RegionGap { dropped_early: true, ..build_gap(0, 7, &[], false) };
+        let rows = [
+            build_gap(1_000, 23_292, &[], true),
+            build_gap(7, 8, &["ap"], false),
+            recoverable_gap,
+            dropped_on_full_disk,
+        ];
+        let rows = rows.map(|build_gap| GapRow::new("eu", build_gap));
         let page = render_page(&rows);
         let lines: Vec<Vec<&str>> =
             page.text().lines().map(|line| line.split_whitespace().collect()).collect();

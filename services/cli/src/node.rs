@@ -214,16 +214,16 @@ async fn drain(args: Drain) -> Outcome {
 /// because they may still need the node.
 fn drain_status(id: NodeId, node: &str, shards: &[Shard]) -> WaitStatus {
     let has_replica = |shard: &&Shard| shard.members.contains(&id.0) || shard.learner == Some(id.0);
-    let replicas = shards.iter().filter(has_replica).count() as u64;
+    let replica_count = shards.iter().filter(has_replica).count() as u64;
     let changing_shards = shards.iter().filter(|shard| shard.changing).count() as u64;
-    match (replicas, changing_shards) {
+    match (replica_count, changing_shards) {
         (0, 0) => WaitStatus::Settled,
         (0, changing_shards) => WaitStatus::Waiting(format!(
             "waiting for replica changes to finish on {}",
             human::pluralise(changing_shards, "shard")
         )),
-        (replicas, _) => {
-            WaitStatus::Waiting(format!("{} left on node {node}", human::pluralise(replicas, "replica")))
+        (replica_count, _) => {
+            WaitStatus::Waiting(format!("{} left on node {node}", human::pluralise(replica_count, "replica")))
         }
     }
 }
@@ -325,8 +325,8 @@ fn seed_endpoints(config: &NodeConfig) -> Vec<String> {
 }
 
 async fn list(args: List) -> Outcome {
-    // Query every region, because a node's state is known only in its own region. If that is not possible yet, query
-    // only the region on the command line.
+    // Query every region, because a node's state is known only in its own region. If the list of regions is
+    // unavailable, query only the region on the command line.
     let regions = match args.target.all_region_clients(args.timeout).await {
         Ok(regions) => regions,
         Err(_) => args.target.selected_region_clients(args.timeout).await?,
@@ -392,9 +392,9 @@ fn merge_topologies(topologies: &[GetTopologyResponse], names: &NodeNames) -> Ve
     let mut rows: BTreeMap<(String, u32), NodeRow> = BTreeMap::new();
     for topology in topologies {
         for node in &topology.nodes {
-            let key = (node.region.clone(), node.id);
-            if node.region == topology.region || !rows.contains_key(&key) {
-                rows.insert(key, NodeRow::new(node, names));
+            let node_key = (node.region.clone(), node.id);
+            if node.region == topology.region || !rows.contains_key(&node_key) {
+                rows.insert(node_key, NodeRow::new(node, names));
             }
         }
     }
@@ -508,11 +508,14 @@ mod tests {
             ..Shard::default()
         };
         let status = |shards: &[Shard]| drain_status(NodeId(2), "us-2 (2)", shards);
-        let waiting = |text: &str| WaitStatus::Waiting(text.to_owned());
+        let waiting_status = |text: &str| WaitStatus::Waiting(text.to_owned());
         let all_shards =
             [shard(&[1, 2], None, true), shard(&[1], Some(2), false), shard(&[1, 3], None, false)];
-        assert_eq!(status(&all_shards), waiting("2 replicas left on node us-2 (2)"));
-        assert_eq!(status(&[shard(&[1, 3], None, true)]), waiting("waiting for replica changes to finish on 1 shard"));
+        assert_eq!(status(&all_shards), waiting_status("2 replicas left on node us-2 (2)"));
+        assert_eq!(
+            status(&[shard(&[1, 3], None, true)]),
+            waiting_status("waiting for replica changes to finish on 1 shard")
+        );
         assert_eq!(status(&all_shards[2..]), WaitStatus::Settled);
     }
 }

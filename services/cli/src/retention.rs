@@ -52,12 +52,12 @@ pub struct RetentionArgs {
 impl RetentionArgs {
     /// Applies the options that were given to `settings`, and leaves the other settings unchanged.
     pub fn apply_to(&self, settings: &mut StreamSettings) {
-        let merge = |requested: Option<u64>, current: Option<u64>| match requested {
+        let merge_limit = |requested: Option<u64>, current: Option<u64>| match requested {
             Some(UNLIMITED) => None,
             requested => requested.or(current),
         };
-        settings.retention_ms = merge(self.retention, settings.retention_ms);
-        settings.retention_bytes = merge(self.retention_bytes, settings.retention_bytes);
+        settings.retention_ms = merge_limit(self.retention, settings.retention_ms);
+        settings.retention_bytes = merge_limit(self.retention_bytes, settings.retention_bytes);
         for (region, ms) in &self.region_retention {
             settings.region_retention.entry(region.clone()).or_default().retention_ms = Some(*ms);
         }
@@ -128,18 +128,20 @@ pub fn format_size_limit(bytes: Option<u64>) -> String {
 
 /// Returns the command-line options that reproduce a stream's retention.
 pub fn to_cli_flags(settings: &StreamSettings) -> String {
-    let age =
+    let format_age =
         |ms: u64| if ms == UNLIMITED { UNLIMITED_TIME_WORD.to_owned() } else { format_time_limit(Some(ms)) };
-    let size =
+    let format_size =
         |bytes: u64| if bytes == UNLIMITED { UNLIMITED_SIZE_WORD.to_owned() } else { bytes.to_string() };
     let mut options: Vec<String> = Vec::new();
-    options.extend(settings.retention_ms.map(|ms| format!("--retention {}", age(ms))));
-    options.extend(settings.retention_bytes.map(|bytes| format!("--retention-bytes {}", size(bytes))));
+    options.extend(settings.retention_ms.map(|ms| format!("--retention {}", format_age(ms))));
+    options.extend(settings.retention_bytes.map(|bytes| format!("--retention-bytes {}", format_size(bytes))));
     for (region, overrides) in settings.region_retention.iter().collect::<BTreeMap<_, _>>() {
-        options.extend(overrides.retention_ms.map(|ms| format!("--region-retention {region}={}", age(ms))));
+        options.extend(
+            overrides.retention_ms.map(|ms| format!("--region-retention {region}={}", format_age(ms))),
+        );
         let bytes = overrides
             .retention_bytes
-            .map(|bytes| format!("--region-retention-bytes {region}={}", size(bytes)));
+            .map(|bytes| format!("--region-retention-bytes {region}={}", format_size(bytes)));
         options.extend(bytes);
     }
     options.join(" ")
@@ -170,7 +172,9 @@ async fn query_retention(
         Err((_, error)) => return Err(error.into()),
     };
     for region in &results.unreachable_regions {
-        eprintln!("meridian: region {region} is unreachable, so the results do not include the events stored there");
+        eprintln!(
+            "meridian: region {region} is unreachable, so the results do not include the events stored there"
+        );
     }
     let responses = results.responses.into_iter().map(|(_, response)| response).collect();
     Ok(RegionResponses {
@@ -214,7 +218,7 @@ pub async fn confirm_settings(
     target: &Target,
     stream: &str,
     settings: &StreamSettings,
-    is_shorter: bool,
+    shortens_retention: bool,
     assume_yes: bool,
 ) -> Result<(), Failure> {
     let what_if = WhatIf::Settings(settings.clone());
@@ -224,7 +228,7 @@ pub async fn confirm_settings(
     };
     let preview = match preview.await {
         Ok(preview) => preview,
-        Err(failure) if is_shorter => return Err(failure),
+        Err(failure) if shortens_retention => return Err(failure),
         // Ignore a failed preview, because retention is not being shortened and so no events are deleted.
         Err(_) => return Ok(()),
     };
@@ -233,7 +237,7 @@ pub async fn confirm_settings(
             eprintln!("meridian: warning: {}", disk_full_warning(&response.region, full_at_ms));
         }
     }
-    match describe_losses(&preview).filter(|_| is_shorter) {
+    match describe_losses(&preview).filter(|_| shortens_retention) {
         Some(losses) => {
             confirm(&format!("the new retention of stream {stream} will delete {losses}"), assume_yes)
         }
@@ -244,9 +248,9 @@ pub async fn confirm_settings(
 /// Formats the warning that a disk will fill up before retention deletes anything.
 fn disk_full_warning(region: &str, full_at_ms: u64) -> String {
     let timestamp_text = timestamp::format_utc(full_at_ms);
-    let day_ms = timestamp_text.split('T').next().unwrap_or_default();
+    let full_date = timestamp_text.split('T').next().unwrap_or_default();
     format!(
-        "a disk in region {region} will be full on {day_ms} at the current growth rate, before this \
+        "a disk in region {region} will be full on {full_date} at the current growth rate, before this \
          retention setting deletes any events"
     )
 }
@@ -325,7 +329,10 @@ pub async fn trim(args: Trim) -> Outcome {
         TrimPoint::Cursor(_) => "before that cursor".to_owned(),
     };
     let Some(losses) = describe_losses(&preview) else {
-        eprintln!("nothing to trim: only whole batches are deleted, and stream {} has no complete batch {cutoff_text}", args.stream);
+        eprintln!(
+            "nothing to trim: only whole batches are deleted, and stream {} has no complete batch {cutoff_text}",
+            args.stream
+        );
         return Ok(Exit::Ok);
     };
     if args.dry_run {
@@ -377,8 +384,10 @@ fn furthest_trim_cursor(responses: &[GetRetentionResponse]) -> Result<Cursor, Fa
 fn lane_of(retained_lane: &KeptLane) -> Result<Lane, Failure> {
     let lane = retained_lane.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
     lane.ok_or_else(|| {
-        Failure::input("invalid retention response from a node: the `lane` field is missing or invalid; upgrade the \
-         `meridian` CLI")
+        Failure::input(
+            "invalid retention response from a node: the `lane` field is missing or invalid; upgrade the \
+         `meridian` CLI",
+        )
     })
 }
 
@@ -438,7 +447,7 @@ impl RegionRow {
             let incarnation = latest_incarnations.entry(&retained_lane.origin_region).or_default();
             *incarnation = lane_of(retained_lane)?.origin.incarnation.0.max(*incarnation);
         }
-        let row = |retained_lane: &KeptLane| {
+        let to_lane_row = |retained_lane: &KeptLane| {
             let lane = lane_of(retained_lane)?;
             let latest_incarnation =
                 latest_incarnations.get(retained_lane.origin_region.as_str()).copied().unwrap_or_default();
@@ -467,7 +476,7 @@ impl RegionRow {
             retention_ms: response.retention_ms,
             retention_bytes: response.retention_bytes,
             disk_full_at_ms: response.disk_full_at_ms,
-            lanes: response.lanes.iter().map(row).collect::<Result<_, Failure>>()?,
+            lanes: response.lanes.iter().map(to_lane_row).collect::<Result<_, Failure>>()?,
         })
     }
 }
@@ -569,8 +578,8 @@ mod tests {
         for time in ["now", "-30d", "2024-03-04"] {
             assert!(matches!(parse_trim_point(time), Ok(TrimPoint::Time(_))), "{time}");
         }
-        let damaged = cursor.to_string().replace('A', "B");
-        for invalid_input in ["+1h", "2999-01-01", "30d", "start", &damaged] {
+        let damaged_cursor = cursor.to_string().replace('A', "B");
+        for invalid_input in ["+1h", "2999-01-01", "30d", "start", &damaged_cursor] {
             assert!(parse_trim_point(invalid_input).is_err(), "{invalid_input}");
         }
     }
@@ -596,11 +605,11 @@ mod tests {
                 "{invalid_input}"
             );
         }
-        let unlimited = RetentionArgs {
+        let unlimited_args = RetentionArgs {
             retention: Some(parse_limit("forever", UNLIMITED_TIME_WORD, parse_age).unwrap()),
             ..RetentionArgs::default()
         };
-        unlimited.apply_to(&mut settings);
+        unlimited_args.apply_to(&mut settings);
         assert_eq!((settings.retention_ms, settings.retention_bytes), (None, Some(5)));
         assert!(parse_age("0s").unwrap_err().contains("minimum retention is 1m"));
         assert!(parse_size("0").unwrap_err().contains("10GiB"));
@@ -627,11 +636,11 @@ mod tests {
             unread_by: unread_by.iter().map(|name| (*name).to_owned()).collect(),
             held: false,
         };
-        let day_ms = 86_400_000;
-        let (no_limits, both_limits) = (region(None, None), region(Some(day_ms), Some(1 << 30)));
+        let full_date = 86_400_000;
+        let (no_limits, both_limits) = (region(None, None), region(Some(full_date), Some(1 << 30)));
         assert_eq!(lane(None, 0, &[]).describe_expiry(&no_limits, 5), "never");
         assert_eq!(
-            lane(Some(3 * day_ms), 0, &[]).describe_expiry(&both_limits, day_ms / 2),
+            lane(Some(3 * full_date), 0, &[]).describe_expiry(&both_limits, full_date / 2),
             "in 2 d, or at 1.0 GiB"
         );
         assert_eq!(lane(Some(3), 1234, &[]).describe_expiry(&both_limits, 5), "now: 1,234 events");

@@ -28,13 +28,13 @@ pub fn run(args: &Args) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
         Failure::input(format!("cannot start threads: {error}; raise the limit (ulimit -u)"))
     })?;
-    let stop = CancellationToken::new();
+    let shutdown_token = CancellationToken::new();
     if args.until_stdin_ends {
-        cancel_on_stdin_eof(stop.clone());
+        cancel_on_stdin_eof(shutdown_token.clone());
     }
     // SIGTERM and Ctrl-C start a graceful shutdown.
-    runtime.block_on(async { Signals::cancel_on_signal(stop.clone()) })?;
-    let result = runtime.block_on(serve(config, stop));
+    runtime.block_on(async { Signals::cancel_on_signal(shutdown_token.clone()) })?;
+    let result = runtime.block_on(serve(config, shutdown_token));
     if matches!(result, Err(ServeError::Restored { .. })) {
         // Restart with `exec`, which keeps the process ID, stdin and supervisor.
         let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
@@ -51,11 +51,11 @@ pub fn run(args: &Args) -> Outcome {
 }
 
 /// Starts a graceful shutdown when stdin closes, which means that the parent process has exited.
-pub fn cancel_on_stdin_eof(stop: CancellationToken) {
+pub fn cancel_on_stdin_eof(shutdown_token: CancellationToken) {
     // Use a dedicated thread, because a read from stdin cannot be cancelled.
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
-        stop.cancel();
+        shutdown_token.cancel();
     });
 }
 

@@ -87,7 +87,7 @@ struct ShardRow {
     learner: Option<u32>,
     version: u32,
     changing: bool,
-    /// The node that reported this row. `role`, `appended`, `committed` and `applied` describe its replica.
+    /// The node that reported this shard. `role`, `appended`, `committed` and `applied` describe that node's replica.
     node: u32,
     role: &'static str,
     appended: u64,
@@ -224,16 +224,19 @@ fn resolve_shard(topology: &GetTopologyResponse, origin: &str, number: u16) -> R
         }),
         _ => Err(Failure {
             exit: Exit::Rejected,
-            message: format!("invalid response from the node: the ID ({}) or incarnation number of region {origin} is out of range", row.id),
+            message: format!(
+                "invalid response from the node: the ID ({}) or incarnation number of region {origin} is out of range",
+                row.id
+            ),
         }),
     }
 }
 
 fn parse_shard(text: &str) -> Result<(String, u16), String> {
-    let invalid = || format!("invalid shard {text:?}: expected ORIGIN/NUMBER, such as us/3");
+    let invalid_shard_error = || format!("invalid shard {text:?}: expected ORIGIN/NUMBER, such as us/3");
     let (origin, number) =
-        text.rsplit_once('/').filter(|(origin, _)| !origin.is_empty()).ok_or_else(invalid)?;
-    Ok((origin.to_owned(), number.parse().map_err(|_| invalid())?))
+        text.rsplit_once('/').filter(|(origin, _)| !origin.is_empty()).ok_or_else(invalid_shard_error)?;
+    Ok((origin.to_owned(), number.parse().map_err(|_| invalid_shard_error())?))
 }
 
 async fn list(args: List) -> Outcome {
@@ -303,9 +306,9 @@ fn shard_rows(topology: &GetTopologyResponse, response: &ListShardsResponse) -> 
     let mut rows: Vec<ShardRow> = response.shards.iter().map(row).collect();
     // List a region's own shards before mirrored ones.
     rows.sort_by(|a, b| {
-        let key =
+        let sort_key =
             |row: &ShardRow| (row.origin != row.region, row.origin.clone(), row.incarnation, row.number);
-        key(a).cmp(&key(b))
+        sort_key(a).cmp(&sort_key(b))
     });
     rows
 }
@@ -330,8 +333,8 @@ fn render_page(rows: &[ShardRow], names: &NodeNames) -> Page {
                 "NAMES, LEADER FIRST"
             ));
         }
-        let is_local = row.role != "not here";
-        let format_seq = |seq: u64| if is_local { human::count(seq) } else { "-".to_owned() };
+        let has_local_replica = row.role != "not here";
+        let format_seq = |seq: u64| if has_local_replica { human::count(seq) } else { "-".to_owned() };
         let leader = row.leader.map_or_else(|| "none".to_owned(), |node| node.to_string());
         let tone = if row.leader.is_none() { Tone::Error } else { Tone::Normal };
         page.line(format_args!(

@@ -380,8 +380,9 @@ async fn update(args: Update) -> Outcome {
         (source.retention_ms, source.retention_bytes, source.region_retention.clone())
     };
     if retention_of(&old_settings) != retention_of(&settings) {
-        let is_shorter = shortens_retention(&old_settings, &settings);
-        retention::confirm_settings(&args.target, &args.stream, &settings, is_shorter, args.yes).await?;
+        let is_retention_shorter = shortens_retention(&old_settings, &settings);
+        retention::confirm_settings(&args.target, &args.stream, &settings, is_retention_shorter, args.yes)
+            .await?;
     }
     // Pass the stream's version, so that the update fails instead of overwriting a concurrent change.
     let row = StreamRow::from(admin.update_stream(&args.stream, settings, current_stream.version).await?);
@@ -394,18 +395,20 @@ async fn update(args: Update) -> Outcome {
 
 /// Returns whether `new_settings` has a lower retention limit than `old_settings` in any region.
 pub fn shortens_retention(old_settings: &StreamSettings, new_settings: &StreamSettings) -> bool {
-    let limits = |settings: &StreamSettings, region: Option<&String>| {
+    let region_limits = |settings: &StreamSettings, region: Option<&String>| {
         let overrides =
             region.and_then(|region| settings.region_retention.get(region)).copied().unwrap_or_default();
-        let limit = |overrides: Option<u64>, default: Option<u64>| overrides.or(default).unwrap_or(u64::MAX);
+        let effective_limit =
+            |overrides: Option<u64>, default: Option<u64>| overrides.or(default).unwrap_or(u64::MAX);
         [
-            limit(overrides.retention_ms, settings.retention_ms),
-            limit(overrides.retention_bytes, settings.retention_bytes),
+            effective_limit(overrides.retention_ms, settings.retention_ms),
+            effective_limit(overrides.retention_bytes, settings.retention_bytes),
         ]
     };
     let regions = old_settings.region_retention.keys().chain(new_settings.region_retention.keys()).map(Some);
     regions.chain([None]).any(|region| {
-        let (old_settings, new_settings) = (limits(old_settings, region), limits(new_settings, region));
+        let (old_settings, new_settings) =
+            (region_limits(old_settings, region), region_limits(new_settings, region));
         old_settings.iter().zip(new_settings).any(|(old_settings, new_settings)| new_settings < *old_settings)
     })
 }
@@ -498,7 +501,10 @@ fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
         output::line(format_args!("  in {region}: {}", overrides.join(", ")))?;
     }
     if row.min_regions > 1 {
-        output::line(format_args!("min regions: {} (regions that must store an event before it is acknowledged)", row.min_regions))?;
+        output::line(format_args!(
+            "min regions: {} (regions that must store an event before it is acknowledged)",
+            row.min_regions
+        ))?;
     }
     if row.deletion_protection {
         output::line("protected:   against deletion")?;
@@ -547,9 +553,10 @@ mod tests {
         let new_settings =
             apply_update(old_settings.clone(), &update("--partitions 8 --label a=3 --remove-label b"));
         assert_eq!(new_settings.partitions, 8);
-        let protection = |options| apply_update(old_settings.clone(), &update(options)).deletion_protection;
-        assert_eq!(protection("--deletion-protection"), Some(true));
-        assert_eq!(protection("--deletion-protection=false"), Some(false));
+        let protection_after =
+            |options| apply_update(old_settings.clone(), &update(options)).deletion_protection;
+        assert_eq!(protection_after("--deletion-protection"), Some(true));
+        assert_eq!(protection_after("--deletion-protection=false"), Some(false));
         assert_eq!(new_settings.labels, [("a".to_owned(), "3".to_owned())].into());
         assert_eq!((new_settings.retention_ms, new_settings.retention_bytes), (Some(5), Some(6)));
         let overrides =
@@ -557,8 +564,11 @@ mod tests {
         assert_eq!(overrides.region_retention["eu"].retention_ms, Some(86_400_000));
         let without_eu = apply_update(overrides.clone(), &update("--remove-region-retention eu"));
         assert_eq!(without_eu.region_retention.keys().collect::<Vec<_>>(), ["ap"]);
-        let unlimited = apply_update(overrides, &update("--no-retention"));
-        assert_eq!(unlimited, StreamSettings { retention_ms: None, retention_bytes: None, ..old_settings });
+        let unlimited_settings = apply_update(overrides, &update("--no-retention"));
+        assert_eq!(
+            unlimited_settings,
+            StreamSettings { retention_ms: None, retention_bytes: None, ..old_settings }
+        );
     }
 
     #[test]

@@ -236,7 +236,7 @@ fn render_table(rows: &[TransactionRow]) -> Page {
         Text("state"),
         Number("age"),
     ];
-    let cells = |row: &TransactionRow| {
+    let to_cells = |row: &TransactionRow| {
         vec![
             row.region.clone(),
             format!("{}/{}", row.tenant, row.stream),
@@ -245,24 +245,31 @@ fn render_table(rows: &[TransactionRow]) -> Page {
             row.first.to_string(),
             row.producer_id.to_string(),
             row.state.to_owned(),
-            if row.age_ms == 0 { String::new() } else { human::time(Duration::from_millis(row.age_ms)) },
+            if row.age_ms == 0 {
+                String::new()
+            } else {
+                human::format_duration(Duration::from_millis(row.age_ms))
+            },
         ]
     };
-    table::page(&columns, rows.iter().map(cells))
+    table::page(&columns, rows.iter().map(to_cells))
 }
 
-/// Awaits `reading`, and prints each transaction that stalls it to stderr.
-pub async fn with_stall_reporting<T>(mut stalls: StalledTransactions, reading: impl Future<Output = T>) -> T {
-    let mut reading = std::pin::pin!(reading);
+/// Awaits `read_future`, and prints to stderr each transaction that stalls the read.
+pub async fn with_stall_reporting<T>(
+    mut stalls: StalledTransactions,
+    read_future: impl Future<Output = T>,
+) -> T {
+    let mut read_future = std::pin::pin!(read_future);
     let mut reported_stalls: Vec<StalledTransaction> = Vec::new();
     loop {
         let result = tokio::select! {
             biased;
-            result = &mut reading => Some(result),
+            result = &mut read_future => Some(result),
             Ok(()) = stalls.changed() => None,
         };
-        // Check for stalls even after the read has finished, because its last progress mark may be the first to report
-        // one.
+        // Check for stalled transactions even after the read has finished, because the final progress message may be
+        // the first to report a stall.
         let current_stalls = stalls.borrow_and_update().clone();
         for new_stall in current_stalls.iter().filter(|row| !reported_stalls.contains(row)) {
             eprintln!("meridian: {}", new_stall.message);

@@ -84,9 +84,9 @@ async fn wait_for_equal_ends(copies: &[RemoteCopy], deadline: Instant) {
 }
 
 fn lane_ends(lanes: Vec<LaneExtent>) -> BTreeMap<Lane, Offset> {
-    // A region may omit a lane for which it stores nothing.
-    let non_empty = lanes.into_iter().filter(|extent| extent.end > Offset::ZERO);
-    non_empty.map(|extent| (extent.lane, extent.end)).collect()
+    // Ignore empty lanes, because a region may omit a lane for which it stores nothing.
+    let non_empty_lanes = lanes.into_iter().filter(|extent| extent.end > Offset::ZERO);
+    non_empty_lanes.map(|extent| (extent.lane, extent.end)).collect()
 }
 
 /// Returns whether waiting could make the regions agree, that is, whether no data differs or is damaged.
@@ -221,10 +221,10 @@ fn retention_notes(report: &Report) -> String {
                 copy.start.unwrap_or(first_offset) - first_offset;
         }
     }
-    let clause = |(region, events): (&str, u64)| {
+    let describe_deleted = |(region, events): (&str, u64)| {
         format!("; region {region} no longer stores {} (deleted by retention)", human::events(events))
     };
-    let mut clauses: Vec<String> = deleted_by_region.into_iter().map(clause).collect();
+    let mut clauses: Vec<String> = deleted_by_region.into_iter().map(describe_deleted).collect();
     if retained_events > report.events && !clauses.is_empty() {
         clauses.push(format!("; only one region retains {}", human::events(retained_events - report.events)));
     }
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn names_region_with_shorter_retention() {
-        let verdict = |regions: &[&str], events| {
+        let summary_for = |regions: &[&str], events| {
             let copy = |region: &&str| CopyReport {
                 region: (*region).to_owned(),
                 start: Some(if *region == "eu" { 50 } else { 0 }),
@@ -326,11 +326,11 @@ mod tests {
             format_summary(&Report { events, ..report(regions, vec![lane]) })
         };
         assert_eq!(
-            verdict(&["us", "eu", "ap"], 50),
+            summary_for(&["us", "eu", "ap"], 50),
             "50 events in 1 lane, byte-identical in the regions that retain them; region eu no longer stores 50 events (deleted by retention)"
         );
         assert_eq!(
-            verdict(&["us", "eu"], 0),
+            summary_for(&["us", "eu"], 0),
             "0 events compared; region eu no longer stores 50 events (deleted by retention); only one region retains 50 events"
         );
     }

@@ -24,13 +24,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // compiled in another one.
     let proto_root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
     let proto_dir = proto_root.join("meridian/v1");
-    let mut files: Vec<PathBuf> =
+    let mut proto_files: Vec<PathBuf> =
         std::fs::read_dir(&proto_dir)?.map(|entry| entry.map(|e| e.path())).collect::<Result<_, _>>()?;
-    files.retain(|path| path.extension().is_some_and(|e| e == "proto"));
-    files.sort();
+    proto_files.retain(|path| path.extension().is_some_and(|e| e == "proto"));
+    proto_files.sort();
     println!("cargo:rerun-if-changed={}", proto_dir.display());
 
-    let descriptors = protox::compile(&files, [&proto_root])?;
+    let descriptors = protox::compile(&proto_files, [&proto_root])?;
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
     let mut client_descriptors = protox::Compiler::new([&proto_root])?;
@@ -44,10 +44,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     )?;
 
     // Read the methods from the descriptor pool, because a `FileDescriptorSet` drops their custom options.
-    let pool = client_descriptors.descriptor_pool();
+    let descriptor_pool = client_descriptors.descriptor_pool();
     let mut methods = Vec::new();
     for name in CLIENT_PROTOS {
-        let file = pool.get_file_by_name(&format!("meridian/v1/{name}")).ok_or(name)?;
+        let file = descriptor_pool.get_file_by_name(&format!("meridian/v1/{name}")).ok_or(name)?;
         for service in file.services() {
             methods.extend(service.methods());
         }

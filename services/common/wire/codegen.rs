@@ -41,23 +41,23 @@ fn camel_case(name: &str) -> String {
 
 /// Converts `PutBudget` to `put_budget`.
 fn snake_case(name: &str) -> String {
-    let mut snake = String::new();
+    let mut snake_case_name = String::new();
     for letter in name.chars() {
-        if letter.is_uppercase() && !snake.is_empty() {
-            snake.push('_');
+        if letter.is_uppercase() && !snake_case_name.is_empty() {
+            snake_case_name.push('_');
         }
-        snake.push(letter.to_ascii_lowercase());
+        snake_case_name.push(letter.to_ascii_lowercase());
     }
-    snake
+    snake_case_name
 }
 
-/// Generates macros that pass a table of methods to another macro. A method without the `access` option is left out of the
-/// permissions, so nodes reject it and a test of `meridian-access` fails.
+/// Generates macros that pass a table of RPC methods to another macro. A method without the `access` option is omitted
+/// from the permissions table. Nodes then reject calls to that method, and a test in `meridian-access` fails.
 pub fn generate_call_tables(methods: &[MethodDescriptor]) -> String {
     let (mut permission_rows, mut billing_rows) = (String::new(), String::new());
     for method in methods {
         if let Some(access) = MethodRule::from_method(method, "access") {
-            let requirement = if access.0.has_field_by_name("any_principal") {
+            let permission_and_scope = if access.0.has_field_by_name("any_principal") {
                 String::new()
             } else {
                 // Require both a permission and a scope, because leaving them empty would allow every principal.
@@ -70,7 +70,7 @@ pub fn generate_call_tables(methods: &[MethodDescriptor]) -> String {
                 format!("{} {}", camel_case(&permission), camel_case(&scope))
             };
             permission_rows += &format!(
-                "{:?}, {}, [{requirement}];\n",
+                "{:?}, {}, [{permission_and_scope}];\n",
                 http_path(method),
                 MethodRule::from_method(method, "audit").is_some()
             );
@@ -81,14 +81,14 @@ pub fn generate_call_tables(methods: &[MethodDescriptor]) -> String {
                 &format!("{}({}) -> {};\n", snake_case(method.name()), input.name(), output.name());
         }
     }
-    let table_macro = |name: &str, row: &str, rows: &str| {
+    let generate_table_macro = |name: &str, row: &str, rows: &str| {
         format!(
             "/// Invokes the given macro with one row for each method: `{row}`\n#[macro_export]\n\
              macro_rules! {name} {{ ($callback:ident) => {{ $callback! {{\n{rows}}} }}; }}\n"
         )
     };
-    table_macro("with_client_calls", "\"path\", is_audited, [Permission Scope];", &permission_rows)
-        + &table_macro("with_billing_methods", "method_name(Request) -> Response;", &billing_rows)
+    generate_table_macro("with_client_calls", "\"path\", is_audited, [Permission Scope];", &permission_rows)
+        + &generate_table_macro("with_billing_methods", "method_name(Request) -> Response;", &billing_rows)
 }
 
 /// Generates `summarise_request` and `is_unchanged` for `src/audit.rs`.
@@ -138,12 +138,12 @@ fn summary_code(
                 None => (None, entry.as_str()),
             };
             for (expression, field) in resolve_path(request, path)? {
-                let detail = format!("details[{:?}]", key.unwrap_or(field.name()));
+                let detail_expression = format!("details[{:?}]", key.unwrap_or(field.name()));
                 code += &match option {
-                    "details" => format!("{detail} = {};\n", json_code(&expression, &field)),
-                    "counts" => format!("{detail} = json!({expression}.len());\n"),
+                    "details" => format!("{detail_expression} = {};\n", json_code(&expression, &field)),
+                    "counts" => format!("{detail_expression} = json!({expression}.len());\n"),
                     _ => format!(
-                        "if is_set(&{expression}) {{ {detail} = {}; }}\n",
+                        "if is_set(&{expression}) {{ {detail_expression} = {}; }}\n",
                         json_code(&expression, &field)
                     ),
                 };
@@ -183,7 +183,8 @@ fn summary_code(
     Ok(code)
 }
 
-/// Returns the fields that `path` names, each with a Rust expression that reads it from `request`. An absent message reads as its default.
+/// Resolves a dotted field `path` to its fields, each paired with Rust code that reads it from `request`. That code
+/// treats an absent nested message as its default.
 fn resolve_path(request: &MessageDescriptor, path: &str) -> Result<Vec<(String, FieldDescriptor)>, String> {
     let (mut message, mut expression, mut name) = (request.clone(), "request".to_owned(), path);
     while let Some((parent, rest)) = name.split_once('.') {
@@ -213,14 +214,17 @@ fn json_code(expression: &str, field: &FieldDescriptor) -> String {
         }
         Kind::Message(message) => object_code(&format!("{expression}.clone().unwrap_or_default()"), &message),
         Kind::Enum(values) => {
-            let prefix = snake_case(values.name()) + "_";
-            let mut arms = String::new();
+            let enum_value_prefix = snake_case(values.name()) + "_";
+            let mut match_arms = String::new();
             for value in values.values().filter(|value| value.number() != 0) {
                 let name = value.name().to_lowercase();
-                arms +=
-                    &format!("Some({}) => json!({:?}), ", value.number(), name.trim_start_matches(&prefix));
+                match_arms += &format!(
+                    "Some({}) => json!({:?}), ",
+                    value.number(),
+                    name.trim_start_matches(&enum_value_prefix)
+                );
             }
-            format!("match Option::<i32>::from({expression}) {{ {arms}_ => Value::Null }}")
+            format!("match Option::<i32>::from({expression}) {{ {match_arms}_ => Value::Null }}")
         }
         _ => format!("json!({expression})"),
     }

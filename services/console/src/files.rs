@@ -27,16 +27,16 @@ const HASHED_ASSETS_PREFIX: &str = "/assets/";
 
 /// An embedded console asset.
 #[derive(Debug)]
-struct File {
+struct EmbeddedAsset {
     path: &'static str,
     /// Content hash, used as the ETag.
     hash: &'static str,
-    plain: &'static [u8],
+    uncompressed: &'static [u8],
     /// Compressed content, or `None` if gzip does not make the file smaller.
     gzip: Option<&'static [u8]>,
 }
 
-static FILES: &[File] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
+static FILES: &[EmbeddedAsset] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 /// Returns the response to a GET request for `path`.
 pub fn serve_page(path: &str, headers: &HeaderMap) -> Response<Bytes> {
@@ -46,13 +46,18 @@ pub fn serve_page(path: &str, headers: &HeaderMap) -> Response<Bytes> {
 }
 
 /// Returns the asset at `path`. Client-side routes have no asset of their own and fall back to `index.html`.
-fn find_asset(files: &'static [File], path: &str, headers: &HeaderMap) -> Option<&'static File> {
-    let by_path = |path: &str| files.iter().find(|file| file.path == path);
+fn find_asset(
+    files: &'static [EmbeddedAsset],
+    path: &str,
+    headers: &HeaderMap,
+) -> Option<&'static EmbeddedAsset> {
+    let find_by_path = |path: &str| files.iter().find(|file| file.path == path);
     let has_dot = path.rsplit('/').next().is_some_and(|name| name.contains('.'));
-    // Stream names can contain dots too, so also treat a request that accepts HTML as a page request.
+    // A path with a dot usually names a file, but it may also contain a stream name. So any request that accepts HTML
+    // counts as a page request too.
     let is_page = !has_dot || header_values(headers, ACCEPT).any(|kind| kind.starts_with("text/html"));
-    by_path(path)
-        .or_else(|| by_path(INDEX_PATH).filter(|_| is_page && !path.starts_with(HASHED_ASSETS_PREFIX)))
+    find_by_path(path)
+        .or_else(|| find_by_path(INDEX_PATH).filter(|_| is_page && !path.starts_with(HASHED_ASSETS_PREFIX)))
 }
 
 fn not_found() -> Response<Bytes> {
@@ -62,13 +67,13 @@ fn not_found() -> Response<Bytes> {
     response
 }
 
-impl File {
+impl EmbeddedAsset {
     fn respond(&self, headers: &HeaderMap) -> Response<Bytes> {
         let gzip = self.gzip.filter(|_| accepts_gzip(headers));
         // Give the gzip version its own ETag, because its bytes differ.
         let etag = format!("\"{}{}\"", self.hash, if gzip.is_some() { "-gzip" } else { "" });
         let is_cached = header_values(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
-        let body = if is_cached { &[][..] } else { gzip.unwrap_or(self.plain) };
+        let body = if is_cached { &[][..] } else { gzip.unwrap_or(self.uncompressed) };
         let mut response = Response::new(Bytes::from_static(body));
         let cache_control = if self.path.starts_with(HASHED_ASSETS_PREFIX) {
             "public, max-age=31536000, immutable"
@@ -112,9 +117,9 @@ fn header_values(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = 
 
 fn accepts_gzip(headers: &HeaderMap) -> bool {
     header_values(headers, ACCEPT_ENCODING).any(|coding| {
-        let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
-        let weight = weight.trim().strip_prefix("q=").and_then(|weight| weight.parse::<f32>().ok());
-        name.trim().eq_ignore_ascii_case("gzip") && weight != Some(0.0)
+        let (name, quality) = coding.split_once(';').unwrap_or((coding, ""));
+        let quality = quality.trim().strip_prefix("q=").and_then(|quality| quality.parse::<f32>().ok());
+        name.trim().eq_ignore_ascii_case("gzip") && quality != Some(0.0)
     })
 }
 
@@ -122,9 +127,14 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
 
-    static TEST_FILES: &[File] = &[
-        File { path: "/assets/app-1.js", hash: "abc", plain: b"let a = 1", gzip: Some(b"zipped") },
-        File { path: "/index.html", hash: "def", plain: b"<html>", gzip: None },
+    static TEST_FILES: &[EmbeddedAsset] = &[
+        EmbeddedAsset {
+            path: "/assets/app-1.js",
+            hash: "abc",
+            uncompressed: b"let a = 1",
+            gzip: Some(b"zipped"),
+        },
+        EmbeddedAsset { path: "/index.html", hash: "def", uncompressed: b"<html>", gzip: None },
     ];
 
     fn headers(headers: &[(HeaderName, &str)]) -> HeaderMap {
@@ -133,23 +143,23 @@ mod tests {
 
     #[test]
     fn client_side_routes_fall_back_to_index() {
-        let resolve = |path, accept_header| {
+        let resolve_asset = |path, accept_header| {
             find_asset(TEST_FILES, path, &headers(&[(ACCEPT, accept_header)])).map(|file| file.path)
         };
         for path in ["/", "/index.html", "/streams/orders", "/streams/", ""] {
-            assert_eq!(resolve(path, "*/*"), Some("/index.html"), "{path}");
+            assert_eq!(resolve_asset(path, "*/*"), Some("/index.html"), "{path}");
         }
-        assert_eq!(resolve("/streams/orders.eu", "text/html,*/*;q=0.8"), Some("/index.html"));
-        assert_eq!(resolve("/assets/app-1.js", "*/*"), Some("/assets/app-1.js"));
+        assert_eq!(resolve_asset("/streams/orders.eu", "text/html,*/*;q=0.8"), Some("/index.html"));
+        assert_eq!(resolve_asset("/assets/app-1.js", "*/*"), Some("/assets/app-1.js"));
         for path in ["/assets/app-2.js", "/favicon.ico", "/../Cargo.toml"] {
-            assert_eq!(resolve(path, "image/*"), None, "{path}");
+            assert_eq!(resolve_asset(path, "image/*"), None, "{path}");
         }
-        assert_eq!(resolve("/assets/app-2.js", "text/html"), None, "a browser would keep it for ever");
+        assert_eq!(resolve_asset("/assets/app-2.js", "text/html"), None, "a browser would keep it for ever");
     }
 
     #[test]
     fn negotiates_encoding_and_honours_etag() {
-        let script = &TEST_FILES[0];
+        let script_asset = &TEST_FILES[0];
         for (accept_header, encoding, body) in [
             ("gzip, br", Some("gzip"), &b"zipped"[..]),
             ("br;q=1.0, gzip;q=0.8", Some("gzip"), b"zipped"),
@@ -157,21 +167,25 @@ mod tests {
             ("br", None, b"let a = 1"),
         ] {
             let request_headers = headers(&[(ACCEPT_ENCODING, accept_header)]);
-            let response = script.respond(&request_headers);
+            let response = script_asset.respond(&request_headers);
             let response_headers = response.headers();
-            let header = |name: HeaderName| response_headers.get(name).map(|value| value.to_str().unwrap());
+            let response_header =
+                |name: HeaderName| response_headers.get(name).map(|value| value.to_str().unwrap());
             assert_eq!(
-                (response.body().as_ref(), header(CONTENT_ENCODING)),
+                (response.body().as_ref(), response_header(CONTENT_ENCODING)),
                 (body, encoding),
                 "{accept_header}"
             );
-            assert!(header(CACHE_CONTROL).unwrap().contains("immutable"));
+            assert!(response_header(CACHE_CONTROL).unwrap().contains("immutable"));
             // A proxy that does its own compression turns the ETag into a weak one.
-            let etag = format!("\"other\", W/{}", header(ETAG).unwrap());
-            let revalidated =
-                script.respond(&headers(&[(ACCEPT_ENCODING, accept_header), (IF_NONE_MATCH, &etag)]));
-            assert_eq!((revalidated.status(), revalidated.body().len()), (StatusCode::NOT_MODIFIED, 0));
-            assert_eq!(revalidated.headers().get(ETAG), response_headers.get(ETAG));
+            let etag = format!("\"other\", W/{}", response_header(ETAG).unwrap());
+            let revalidated_response =
+                script_asset.respond(&headers(&[(ACCEPT_ENCODING, accept_header), (IF_NONE_MATCH, &etag)]));
+            assert_eq!(
+                (revalidated_response.status(), revalidated_response.body().len()),
+                (StatusCode::NOT_MODIFIED, 0)
+            );
+            assert_eq!(revalidated_response.headers().get(ETAG), response_headers.get(ETAG));
         }
         let page = TEST_FILES[1].respond(&headers(&[(ACCEPT_ENCODING, "gzip"), (IF_NONE_MATCH, "\"abc\"")]));
         assert_eq!(
@@ -186,8 +200,11 @@ mod tests {
         assert_eq!(response.status(), StatusCode::OK);
         assert!(String::from_utf8_lossy(response.body()).contains("<title>"));
         for response in [response, serve_page("/no-such.file", &HeaderMap::new())] {
-            let policy = response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap();
-            assert!(policy.starts_with("default-src 'none';") && !policy.contains("unsafe"), "{policy}");
+            let security_policy = response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap();
+            assert!(
+                security_policy.starts_with("default-src 'none';") && !security_policy.contains("unsafe"),
+                "{security_policy}"
+            );
         }
     }
 }

@@ -55,20 +55,21 @@ fn request_host<B>(request: &Request<B>) -> Option<&str> {
 
 /// Returns whether a page of another site sent the request. Non-browser clients send no site headers, so they pass.
 fn is_cross_site<B>(request: &Request<B>) -> bool {
-    let header = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+    let header_value =
+        |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
     // Prefer `Sec-Fetch-Site`, because proxies do not change it. Browsers send it over TLS and on loopback.
-    if let Some(site) = header("sec-fetch-site") {
+    if let Some(site) = header_value("sec-fetch-site") {
         return !matches!(site, "same-origin" | "none");
     }
-    let Some(origin) = header(ORIGIN.as_str()) else { return false };
+    let Some(origin) = header_value(ORIGIN.as_str()) else { return false };
     let origin_host = origin.split_once("://").map(|(_, origin_host)| origin_host);
     origin_host.is_none() || origin_host != request_host(request)
 }
 
 /// Returns whether `host` is safe from DNS rebinding.
 ///
-/// The owner of a domain can point it at 127.0.0.1 just after its page has loaded, and the browser then treats both as
-/// one site. `is_configured` receives names in lower case.
+/// In that attack, a domain's owner points the domain at 127.0.0.1 after its page has loaded, so the browser treats the
+/// page and this node as one site. `is_configured` receives names in lower case.
 fn is_trusted_host(host: &str, is_configured: impl Fn(&str) -> bool) -> bool {
     let Some(name) = host_name(host) else { return false };
     is_loopback_name(&name) || name.parse::<IpAddr>().is_ok() || is_configured(&name)
@@ -143,15 +144,15 @@ mod tests {
         ] {
             assert_eq!(is_cross_site(&request(&headers)), expected, "{headers:?}");
         }
-        let http2 =
+        let http2_request =
             Request::get("https://eu-1.example:7601/session").header("origin", "https://eu-1.example:7601");
-        assert!(!is_cross_site(&http2.body(()).unwrap()));
+        assert!(!is_cross_site(&http2_request.body(()).unwrap()));
     }
 
     #[test]
     fn node_without_auth_accepts_only_local_requests() {
         let (loopback, remote_ip) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 9]));
-        let rejection = |auth_required, host, origin, peer_ip, is_page| {
+        let check_request = |auth_required, host, origin, peer_ip, is_page| {
             let guard = RequestGuard { auth_required, trusted_hosts: vec!["console.example".to_owned()] };
             guard
                 .rejection_reason(&request(&[("host", host), ("origin", origin)]), peer_ip, is_page)
@@ -170,14 +171,14 @@ mod tests {
             (true, configured_host, "https://evil.example", remote_ip, false, "cross-site"),
             (true, configured_host, "https://evil.example", remote_ip, true, ""),
         ] {
-            let reason = rejection(requires_auth, host, origin, peer_ip, is_page);
+            let reason = check_request(requires_auth, host, origin, peer_ip, is_page);
             assert!(
                 reason.is_empty() == expected.is_empty() && reason.contains(expected),
                 "{requires_auth} {host} {origin}: {reason}"
             );
         }
         let ipv4_mapped_ip = "::ffff:127.0.0.1".parse().unwrap();
-        assert_eq!(rejection(false, local_host, "http://127.0.0.1:7601", ipv4_mapped_ip, false), "");
+        assert_eq!(check_request(false, local_host, "http://127.0.0.1:7601", ipv4_mapped_ip, false), "");
     }
 
     #[test]
@@ -196,7 +197,8 @@ mod tests {
 
     #[test]
     fn allows_cookies_only_over_tls_or_loopback() {
-        let mode_for = |origin: &str| CookieMode::from_headers(request(&[("origin", origin)]).headers());
+        let cookie_mode_for =
+            |origin: &str| CookieMode::from_headers(request(&[("origin", origin)]).headers());
         for (origin, expected) in [
             ("https://eu-1.example", CookieMode::Secure),
             ("https://localhost:7601", CookieMode::Secure),
@@ -206,7 +208,7 @@ mod tests {
             ("http://10.0.0.1:7601", CookieMode::Disabled),
             ("http://localhost.evil.example", CookieMode::Disabled),
         ] {
-            assert_eq!(mode_for(origin), expected, "{origin}");
+            assert_eq!(cookie_mode_for(origin), expected, "{origin}");
         }
         assert_eq!(CookieMode::from_headers(&HeaderMap::new()), CookieMode::Secure, "no browser");
     }

@@ -7,8 +7,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use meridian_files::{ReadAccess, replace};
-use meridian_tls::{Authority, CertificateNames, NodeName, Subject, TlsError, TlsFiles, Validity};
+use meridian_files::{ReadAccess, replace_atomically};
+use meridian_tls::{
+    CertificateAuthority, CertificateNames, CertificateSubject, NodeName, TlsError, TlsFiles, Validity,
+};
 
 use crate::config::TlsSection;
 
@@ -33,14 +35,14 @@ pub struct IssuedCertificate {
 /// A CA directory: `ca.crt`, its key, and the revocation list `ca.crl`.
 pub struct AuthorityDir {
     dir: PathBuf,
-    authority: Authority,
+    authority: CertificateAuthority,
 }
 
 /// Whether a `ca.crl` in the certificate's directory, or in its parent, lists the certificate as revoked.
 pub fn is_revoked(file: &Path, certificate: &CertificateNames) -> bool {
     let crls = file.ancestors().skip(1).take(2).map(|dir| dir.join(CA_STEM).with_extension("crl"));
     let mut crls = crls.filter_map(|crl| std::fs::read_to_string(crl).ok());
-    crls.any(|crl| Authority::has_revoked(&crl, certificate).unwrap_or(false))
+    crls.any(|crl| CertificateAuthority::has_revoked(&crl, certificate).unwrap_or(false))
 }
 
 impl AuthorityDir {
@@ -49,7 +51,7 @@ impl AuthorityDir {
     /// # Errors
     /// The trust domain is invalid, or the files cannot be written.
     pub fn create(dir: &Path, trust_domain: &str, lifetime: Duration) -> Result<Self, TlsError> {
-        let authority = Authority::new(trust_domain, Validity::lasting(lifetime))?;
+        let authority = CertificateAuthority::new(trust_domain, Validity::lasting(lifetime))?;
         std::fs::create_dir_all(dir).map_err(io_error(dir))?;
         let ca = Self { dir: dir.to_owned(), authority };
         ca.write_crl(&ca.authority.sign_revocation_list(None, &[])?)?;
@@ -63,7 +65,7 @@ impl AuthorityDir {
     /// A file is missing, readable by other users, or malformed.
     pub fn open(dir: &Path) -> Result<Self, TlsError> {
         let file = |extension: &str| dir.join(CA_STEM).with_extension(extension);
-        Ok(Self { dir: dir.to_owned(), authority: Authority::read(&file("crt"), &file("key"))? })
+        Ok(Self { dir: dir.to_owned(), authority: CertificateAuthority::read(&file("crt"), &file("key"))? })
     }
 
     /// Whether `dir` contains a CA.
@@ -92,7 +94,7 @@ impl AuthorityDir {
     /// The CA has expired, the subject is invalid, or the files cannot be written.
     pub fn issue(
         &self,
-        subject: &Subject,
+        subject: &CertificateSubject,
         lifetime: Duration,
         name: &str,
     ) -> Result<IssuedCertificate, TlsError> {
@@ -112,13 +114,17 @@ impl AuthorityDir {
         target_dir: &Path,
     ) -> Result<[IssuedCertificate; 2], TlsError> {
         let name = format!("node-{}", node.node);
-        let issue = |subject: Subject, file| self.issue_into(&subject, lifetime, target_dir, file, &name);
-        Ok([issue(Subject::Server(hosts), CLIENT_STEM)?, issue(Subject::Node(node), PEER_STEM)?])
+        let issue =
+            |subject: CertificateSubject, file| self.issue_into(&subject, lifetime, target_dir, file, &name);
+        Ok([
+            issue(CertificateSubject::Server(hosts), CLIENT_STEM)?,
+            issue(CertificateSubject::Node(node), PEER_STEM)?,
+        ])
     }
 
     fn issue_into(
         &self,
-        subject: &Subject,
+        subject: &CertificateSubject,
         lifetime: Duration,
         target_dir: &Path,
         file_stem: &str,
@@ -130,7 +136,7 @@ impl AuthorityDir {
         // Archive the certificate before overwriting it, because older releases did not archive certificates when
         // issuing them.
         let path = target_dir.join(format!("{file_stem}.crt"));
-        let replaced = match path.exists() && self.authority.has_issued(&path).unwrap_or(false) {
+        let replaced_certificate = match path.exists() && self.authority.has_issued(&path).unwrap_or(false) {
             true => Some(self.archive(&path, archive_name)?),
             false => None,
         };
@@ -139,29 +145,29 @@ impl AuthorityDir {
         let ca_expiry = self.authority.validity().not_after;
         Ok(IssuedCertificate {
             files,
-            replaced_certificate: replaced.filter(|names| self.is_valid(names)),
+            replaced_certificate: replaced_certificate.filter(|names| self.is_valid(names)),
             capped_expiry: (ca_expiry < validity.not_after).then_some(ca_expiry),
         })
     }
 
     /// Copies a certificate to `issued/NAME.SERIAL.crt`.
     fn archive(&self, certificate: &Path, name: &str) -> Result<CertificateNames, TlsError> {
-        let names = CertificateNames::from_file(certificate)?;
-        let (dir, serial) = (self.issued_dir(), normalise_serial(&names.serial_text()));
+        let certificate_names = CertificateNames::from_file(certificate)?;
+        let (dir, serial) = (self.issued_dir(), normalise_serial(&certificate_names.serial_text()));
         let archived_file = dir.join(format!("{name}.{serial}.crt"));
         let write_copy = || {
             std::fs::create_dir_all(&dir)?;
-            replace(&archived_file, &std::fs::read(certificate)?, ReadAccess::SystemDefault)
+            replace_atomically(&archived_file, &std::fs::read(certificate)?, ReadAccess::SystemDefault)
         };
         write_copy().map_err(io_error(&archived_file))?;
-        Ok(names)
+        Ok(certificate_names)
     }
 
     /// Whether a certificate has neither expired nor been revoked.
     fn is_valid(&self, certificate: &CertificateNames) -> bool {
         let crl = std::fs::read_to_string(self.crl_path()).unwrap_or_default();
         certificate.not_after > SystemTime::now()
-            && !Authority::has_revoked(&crl, certificate).unwrap_or(false)
+            && !CertificateAuthority::has_revoked(&crl, certificate).unwrap_or(false)
     }
 
     /// Revokes certificates. A selector is a file, a serial number, or a name such as `node-3` or `service:billing`,
@@ -179,7 +185,7 @@ impl AuthorityDir {
             }
         }
         let previous_crl = match std::fs::read_to_string(self.crl_path()) {
-            Ok(text) => Some(text),
+            Ok(selector_text) => Some(selector_text),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(io_error(&self.crl_path())(error)),
         };
@@ -200,8 +206,8 @@ impl AuthorityDir {
 
     /// Finds the archived certificates that match a serial number or name.
     fn find_archived(&self, selector: &Path) -> Result<Vec<CertificateNames>, TlsError> {
-        let text = selector.to_string_lossy();
-        let (serial, name) = (normalise_serial(&text), text.replacen(':', "-", 1));
+        let selector_text = selector.to_string_lossy();
+        let (serial, name) = (normalise_serial(&selector_text), selector_text.replacen(':', "-", 1));
         let archived_files: Vec<String> = match std::fs::read_dir(self.issued_dir()) {
             Ok(archived_files) => archived_files
                 .filter_map(|archived_file| archived_file.ok()?.file_name().into_string().ok())
@@ -216,7 +222,7 @@ impl AuthorityDir {
             else {
                 continue;
             };
-            if issued_serial == serial || [&*text, &*name].contains(&issued_name) {
+            if issued_serial == serial || [&*selector_text, &*name].contains(&issued_name) {
                 let certificate = self.read_issued(&self.issued_dir().join(archived_file))?;
                 let matched_certificates = matched_certificates.get_or_insert_with(Vec::new);
                 if issued_serial == serial || certificate.not_after > now {
@@ -234,7 +240,7 @@ impl AuthorityDir {
     }
 
     fn write_crl(&self, crl: &str) -> Result<(), TlsError> {
-        replace(&self.crl_path(), crl.as_bytes(), ReadAccess::SystemDefault)
+        replace_atomically(&self.crl_path(), crl.as_bytes(), ReadAccess::SystemDefault)
             .map_err(io_error(&self.crl_path()))
     }
 }
@@ -285,17 +291,17 @@ mod tests {
     fn revokes_replaced_certificates() {
         let dir = tempfile::tempdir().unwrap();
         let ca = AuthorityDir::create(dir.path(), "example.com", 10 * DAY).unwrap();
-        let billing = Subject::Service("billing".into());
+        let billing_subject = CertificateSubject::Service("billing".into());
         // Returns the serial numbers of the new and the replaced certificate.
-        let issue = || {
-            let issued = ca.issue(&billing, DAY, "service-billing").unwrap();
+        let issue_certificate = || {
+            let issued = ca.issue(&billing_subject, DAY, "service-billing").unwrap();
             assert!(issued.capped_expiry.is_none());
             let new_certificate = CertificateNames::from_file(&issued.files.certificate.unwrap()).unwrap();
             (new_certificate.serial_text(), issued.replaced_certificate.map(|names| names.serial_text()))
         };
-        let (first_serial, first_replaced) = issue();
+        let (first_serial, first_replaced) = issue_certificate();
         assert_eq!(first_replaced, None);
-        let (second_serial, replaced) = issue();
+        let (second_serial, replaced) = issue_certificate();
         assert_eq!(replaced.as_ref(), Some(&first_serial));
         assert_eq!(
             revoke_serials(&ca, &first_serial.to_uppercase()),
@@ -316,12 +322,12 @@ mod tests {
 
         // Revoking by name also covers a certificate that an older release did not archive.
         std::fs::remove_dir_all(ca.issued_dir()).unwrap();
-        let (third_serial, replaced) = issue();
+        let (third_serial, replaced) = issue_certificate();
         assert_eq!(replaced.as_ref(), Some(&second_serial));
         let mut expected_serials = [second_serial, third_serial];
         expected_serials.sort();
         assert_eq!(revoke_serials(&ca, "service:billing"), expected_serials);
-        assert_eq!(issue().1, None, "it is good no more");
+        assert_eq!(issue_certificate().1, None, "it is good no more");
 
         let node = NodeName { cluster: ClusterUuid::default(), node: NodeId(3) };
         let issued = ca.issue_node(node, vec!["a.example".into()], 20 * DAY, &dir.path().join("n")).unwrap();

@@ -39,10 +39,10 @@ pub(crate) fn limit_connections(
     let mut incoming = incoming.boxed();
     let mut table =
         ConnectionTable { listener_name, max_connections, open_connections: Vec::new(), warned_at: None };
-    let mut sweeps = interval(TIMEOUT_CHECK_INTERVAL);
-    sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timeout_checks = interval(TIMEOUT_CHECK_INTERVAL);
+    timeout_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let admitted_connection = futures::stream::poll_fn(move |context| {
-        while sweeps.poll_tick(context).is_ready() {
+        while timeout_checks.poll_tick(context).is_ready() {
             table.close_expired(Instant::now());
         }
         incoming.poll_next_unpin(context).map(|accept_result| {
@@ -57,7 +57,8 @@ pub(crate) fn limit_connections(
             Some((tls.accept(stream, peer_address).await.ok()?, peer_address))
         }
     });
-    // One more than the limit, so that the listener is still polled when every slot is in its handshake.
+    // Allow one more handshake than the connection limit, so that the listener is still polled when every connection
+    // is in its TLS handshake.
     handshakes.buffer_unordered(max_connections + 1).filter_map(std::future::ready)
 }
 
@@ -97,7 +98,7 @@ impl ConnectionTable {
             self.close_expired(now);
         }
         if self.open_connections.len() >= self.max_connections {
-            self.evict(now);
+            self.evict_connection(now);
         }
         let slot = ConnectionSlot {
             tcp: Some(tcp),
@@ -124,13 +125,13 @@ impl ConnectionTable {
     }
 
     /// Closes the longest-idle connection, or the oldest one if all are in use.
-    fn evict(&mut self, now: Instant) {
-        let victim = self.open_connections.iter().filter_map(Weak::upgrade).min_by_key(|slot| {
+    fn evict_connection(&mut self, now: Instant) {
+        let evicted_slot = self.open_connections.iter().filter_map(Weak::upgrade).min_by_key(|slot| {
             let slot = slot.lock();
             (slot.in_use_count > 0, slot.idle_since)
         });
-        if let Some(victim) = victim {
-            victim.lock().close();
+        if let Some(evicted_slot) = evicted_slot {
+            evicted_slot.lock().close();
         }
         if self.warned_at.is_none_or(|at| now >= at + WARNING_INTERVAL) {
             self.warned_at = Some(now);
@@ -192,7 +193,7 @@ impl LimitedStream {
 }
 
 impl Drop for LimitedStream {
-    /// Closes the socket, even if running requests still share its slot.
+    /// Closes the socket, even if running requests still refer to the connection.
     fn drop(&mut self) {
         self.0.0.lock().tcp = None;
     }
@@ -267,10 +268,10 @@ mod tests {
         let (busy_stream, _client) = connect(&mut table).await;
         let _request = busy_stream.activity().mark_in_use();
         let (mut oldest_stream, mut client) = connect(&mut table).await;
-        let reader = tokio::spawn(async move { oldest_stream.read_u8().await });
+        let read_task = tokio::spawn(async move { oldest_stream.read_u8().await });
         let (newer_stream, _client) = connect(&mut table).await;
         let (newest_stream, _client) = connect(&mut table).await;
-        assert!(reader.await.unwrap().is_err(), "the server's task is woken");
+        assert!(read_task.await.unwrap().is_err(), "the server's task is woken");
         assert_eq!(client.read(&mut [0]).await.unwrap(), 0, "the socket is closed");
         assert!([&busy_stream, &newer_stream, &newest_stream].into_iter().all(is_open));
 
@@ -290,12 +291,12 @@ mod tests {
         let (streaming, _client) = connect(&mut table).await;
         drop(idle_stream.activity().mark_in_use());
         let _request = streaming.activity().mark_in_use();
-        let mut open_after = |time| {
+        let mut open_flags_after = |time| {
             table.close_expired(Instant::now() + time);
             [&unused_stream, &idle_stream, &streaming].map(is_open)
         };
-        assert_eq!(open_after(Duration::ZERO), [true, true, true]);
-        assert_eq!(open_after(HEADER_TIMEOUT), [false, true, true]);
-        assert_eq!(open_after(IDLE_TIMEOUT), [false, false, true]);
+        assert_eq!(open_flags_after(Duration::ZERO), [true, true, true]);
+        assert_eq!(open_flags_after(HEADER_TIMEOUT), [false, true, true]);
+        assert_eq!(open_flags_after(IDLE_TIMEOUT), [false, false, true]);
     }
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use meridian_files::{ReadAccess, replace};
+use meridian_files::{ReadAccess, replace_atomically};
 use meridian_storage::disk::{Disk, RealDisk};
 use meridian_storage::identity::{DiskIdentity, IdentityError};
 use meridian_storage::volume::file_number;
@@ -115,12 +115,12 @@ impl DataDirLayout {
     }
 
     pub fn new(root: PathBuf) -> Self {
-        let subdir = |name| root.join(name);
+        let subdir_path = |name| root.join(name);
         Self {
-            volume: subdir("volume"),
-            index: subdir("index"),
-            catalog: subdir("catalog"),
-            placement: subdir("placement"),
+            volume: subdir_path("volume"),
+            index: subdir_path("index"),
+            catalog: subdir_path("catalog"),
+            placement: subdir_path("placement"),
             root,
         }
     }
@@ -207,11 +207,15 @@ impl DataDir {
     /// # Errors
     /// The marker file cannot be written.
     pub fn mark_removed(&self) -> io::Result<()> {
-        let text = format!(
+        let marker_text = format!(
             "Node {} was removed from its cluster. This directory can be deleted.\n",
             self.identity.node
         );
-        replace(&self.layout.root.join(REMOVED_MARKER), text.as_bytes(), ReadAccess::SystemDefault)
+        replace_atomically(
+            &self.layout.root.join(REMOVED_MARKER),
+            marker_text.as_bytes(),
+            ReadAccess::SystemDefault,
+        )
     }
 
     /// Records that the node discovered an earlier bootstrap of its cluster, so that it does not serve after a restart.
@@ -220,7 +224,11 @@ impl DataDir {
     /// The marker file cannot be written.
     pub fn mark_superseded(&self) -> io::Result<()> {
         let text = "An earlier cluster with the same UUID exists. This node will not start while this file exists.\n";
-        replace(&self.layout.root.join(SUPERSEDED_MARKER), text.as_bytes(), ReadAccess::SystemDefault)
+        replace_atomically(
+            &self.layout.root.join(SUPERSEDED_MARKER),
+            text.as_bytes(),
+            ReadAccess::SystemDefault,
+        )
     }
 
     /// Rejects a directory on which [`DataDir::mark_superseded`] was called.
@@ -289,9 +297,10 @@ pub fn lost_raft_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostSu
         return Ok(Vec::new());
     }
     let subdirs = non_volume_subdirs(root)?;
-    let mut groups = vec![(LostSubdirectory::Catalog, "catalog"), (LostSubdirectory::Placement, "placement")];
-    groups.retain(|(_, name)| !subdirs.iter().any(|part| part.starts_with(name)));
-    Ok(groups.into_iter().map(|(group, _)| group).collect())
+    let mut lost_groups =
+        vec![(LostSubdirectory::Catalog, "catalog"), (LostSubdirectory::Placement, "placement")];
+    lost_groups.retain(|(_, name)| !subdirs.iter().any(|part| part.starts_with(name)));
+    Ok(lost_groups.into_iter().map(|(group, _)| group).collect())
 }
 
 /// Reads the disk identity without locking, so the node may be running.

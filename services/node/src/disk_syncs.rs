@@ -13,7 +13,7 @@ use hdrhistogram::Histogram;
 use meridian_wire::v1;
 use parking_lot::Mutex;
 
-/// Samples older than twice this interval are discarded.
+/// Length of one sample period. Latency samples are kept for the current and the previous period.
 const ROTATION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Minimum number of latency samples for a meaningful 99th percentile.
 const MIN_SAMPLES: u64 = 50;

@@ -1,17 +1,17 @@
 //! Aborts the process when continuing could break a guarantee.
 
 /// Logs the error and aborts the process.
-pub(crate) fn fatal(what: &str) -> ! {
-    tracing::error!(what, "fatal error: aborting the process");
+pub(crate) fn fatal(description: &str) -> ! {
+    tracing::error!(description, "fatal error: aborting the process");
     std::process::abort()
 }
 
 /// Makes a panic in any thread abort the process after printing its message. Otherwise a panicked shard task would stop
 /// responding while the node appeared healthy.
 pub fn abort_on_panic() {
-    let print = std::panic::take_hook();
+    let default_panic_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        print(panic);
+        default_panic_hook(panic);
         std::process::abort();
     }));
 }

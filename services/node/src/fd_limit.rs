@@ -36,20 +36,20 @@ pub fn raise_fd_limit(connections: usize) -> Result<(), FdLimitError> {
     if allowed < needed { Err(FdLimitError { allowed, needed }) } else { Ok(()) }
 }
 
-/// The admin listener's connection limit, on a node that allows `clients` client connections.
-pub fn max_admin_connections(clients: usize) -> usize {
-    (spare_fds(clients) / 4).clamp(64, 256)
+/// The admin listener's connection limit, on a node that allows `client_connections` client connections.
+pub fn max_admin_connections(client_connections: usize) -> usize {
+    (spare_fds(client_connections) / 4).clamp(64, 256)
 }
 
-/// The peer listener's connection limit, on a node that allows `clients` client connections.
-pub fn max_peer_connections(clients: usize) -> usize {
-    (spare_fds(clients) / 4).clamp(128, 4096)
+/// The peer listener's connection limit, on a node that allows `client_connections` client connections.
+pub fn max_peer_connections(client_connections: usize) -> usize {
+    (spare_fds(client_connections) / 4).clamp(128, 4096)
 }
 
 /// Number of file descriptors beyond those that [`raise_fd_limit`] requires.
-fn spare_fds(clients: usize) -> usize {
-    let allowed = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft.min(MAX_FDS));
-    allowed.saturating_sub(RESERVED_FDS + clients as u64) as usize
+fn spare_fds(client_connections: usize) -> usize {
+    let open_file_limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft.min(MAX_FDS));
+    open_file_limit.saturating_sub(RESERVED_FDS + client_connections as u64) as usize
 }
 
 #[cfg(test)]

@@ -26,6 +26,6 @@ mod tls;
 pub use fatal::abort_on_panic;
 pub use meridian_mirror::FaultReason;
 pub use meridian_overview as world;
-pub use meridian_transport::metrics::{MetricRow, list_metrics};
+pub use meridian_transport::metrics::{MetricDescription, list_metrics};
 pub use serve::{ServeError, serve, serve_on};
 pub use tls::check_certificates;

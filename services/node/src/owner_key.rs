@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use meridian_access::{ApiKey, KeyId, PrincipalName};
 use meridian_admin::access::access_service::add_cluster_owner;
-use meridian_files::{ReadAccess, replace};
+use meridian_files::{ReadAccess, replace_atomically};
 use meridian_gateway::Gateway;
 
 use crate::config::NodeConfig;
@@ -34,9 +34,9 @@ pub fn path(config: &NodeConfig) -> PathBuf {
 /// # Errors
 /// The files cannot be written.
 pub fn create(config: &NodeConfig) -> io::Result<()> {
-    let line = format!("{}\n", ApiKey::new(KeyId(rand::random()), rand::random()).reveal());
-    replace(&path(config), line.as_bytes(), ReadAccess::Owner)?;
-    replace(&config.data_dir().join(PENDING_KEY_FILE), line.as_bytes(), ReadAccess::Owner)
+    let key_line = format!("{}\n", ApiKey::new(KeyId(rand::random()), rand::random()).reveal());
+    replace_atomically(&path(config), key_line.as_bytes(), ReadAccess::Owner)?;
+    replace_atomically(&config.data_dir().join(PENDING_KEY_FILE), key_line.as_bytes(), ReadAccess::Owner)
 }
 
 /// Whether an owner API key is still waiting to be registered in the catalog.

@@ -69,25 +69,32 @@ impl PeerAddress {
         addresses.extend(
             self.seed_address.iter().filter(|seed| !addresses.contains(seed)).cloned().collect::<Vec<_>>(),
         );
-        let suspect = self.suspect_address.read();
-        addresses.sort_by_key(|address| suspect.as_ref() == Some(address));
+        let suspect_address = self.suspect_address.read();
+        addresses.sort_by_key(|address| suspect_address.as_ref() == Some(address));
         addresses
     }
 
-    /// Greets `node` on a channel that was connected to `address`, and records the result. Returns whether that node answered.
-    async fn verify(&self, address: String, channel: Channel, node: NodeId, hello: v1::Hello) -> bool {
+    /// Sends a `Hello` on a channel connected to `address`, and returns whether `node` is the one that responded. If
+    /// not, marks the address as suspect.
+    async fn verify_identity(
+        &self,
+        address: String,
+        channel: Channel,
+        node: NodeId,
+        hello: v1::Hello,
+    ) -> bool {
         let mut client = PeerServiceClient::new(channel);
         let response = timeout(CONNECT_TIMEOUT, client.greet(hello)).await;
-        // Treat a rejected greeting as the wrong node. A false alarm is cheap, because a suspect address is only tried
-        // last.
+        // Treat a rejected `Hello` as a response from the wrong node. A mistake costs little, because a suspect
+        // address is still tried, only last.
         let is_expected_node = matches!(&response, Ok(Ok(hello)) if hello.get_ref().node == node.0);
-        let mut suspect = self.suspect_address.write();
+        let mut suspect_address = self.suspect_address.write();
         if is_expected_node {
-            suspect.take_if(|suspect| *suspect == address);
+            suspect_address.take_if(|suspect_address| *suspect_address == address);
         } else {
             tracing::debug!(%node, %address, "the peer node did not respond at this address, or a different node responded; its other \
              addresses will be tried first");
-            *suspect = Some(address);
+            *suspect_address = Some(address);
         }
         is_expected_node
     }
@@ -114,7 +121,7 @@ impl IdentityCheck {
         let channel = channels.lock().get(&self.node).map(|cached| cached.channel.clone());
         let Some(channel) = channel else { return };
         // Dropping a good channel by mistake only costs a reconnect, because calls in flight keep the old connection.
-        if !peer.verify(address, channel, self.node, self.hello).await {
+        if !peer.verify_identity(address, channel, self.node, self.hello).await {
             channels.lock().remove(&self.node);
         }
     }
@@ -122,7 +129,7 @@ impl IdentityCheck {
 
 /// Dials the nodes that the configuration or the catalog names.
 pub struct PeerDialer {
-    /// This node's greeting, for identity checks.
+    /// This node's `Hello` message, sent to check that an address leads to the expected peer.
     hello: v1::Hello,
     local_region: RegionName,
     wan: WanTable,
@@ -148,7 +155,7 @@ impl PeerDialer {
         connect_timeout: Duration,
     ) -> Arc<Self> {
         let (local_region, wan) = (config.node.region.clone(), config.wan.clone());
-        let peer = |region: &RegionName, seed: &str| PeerAddress {
+        let new_peer_address = |region: &RegionName, seed: &str| PeerAddress {
             is_remote: *region != local_region,
             connector: WanConnector::new(wan.round_trip(&local_region, region)),
             seed_address: Some(seed.to_owned()),
@@ -156,7 +163,8 @@ impl PeerDialer {
             suspect_address: RwLock::default(),
         };
         let nodes = config.cluster.nodes.iter();
-        let peers = nodes.map(|node| (node.id, Arc::new(peer(&node.region, &node.peer)))).collect();
+        let peers =
+            nodes.map(|node| (node.id, Arc::new(new_peer_address(&node.region, &node.peer)))).collect();
         let link_credit_bytes = config.limits.link_credit_usize();
         Arc::new(Self {
             hello: local_node.to_hello(),
@@ -237,7 +245,7 @@ impl PeerDialer {
 
     /// The renewal time for a connection established now.
     fn renew_at(&self) -> Option<Instant> {
-        self.max_connection_age().map(|age| Instant::now() + age)
+        self.max_connection_age().map(|renewal_age| Instant::now() + renewal_age)
     }
 
     /// Connects a new channel in the background and swaps it in. In-flight calls finish on the old channel.
@@ -278,8 +286,8 @@ impl tower::Service<Uri> for Connector {
     fn call(&mut self, _: Uri) -> Self::Future {
         // Connect in a separate task, because a channel drives the connection only while a caller waits, and most
         // callers time out before a handshake completes.
-        let connecting = tokio::spawn(self.clone().connect());
-        Box::pin(async move { connecting.await.map_err(io::Error::other)? })
+        let connect_future = tokio::spawn(self.clone().connect());
+        Box::pin(async move { connect_future.await.map_err(io::Error::other)? })
     }
 }
 
@@ -303,12 +311,12 @@ impl Connector {
     }
 
     async fn connect_to(&self, address: &str, is_last: bool) -> io::Result<MaybeTlsStream<WanStream>> {
-        let connecting = self.peer.connector.connect_to(address, self.receive_buffer_bytes);
+        let connect_future = self.peer.connector.connect_to(address, self.receive_buffer_bytes);
         let stream = if is_last {
-            connecting.await?
+            connect_future.await?
         } else {
-            let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "the connection timed out");
-            timeout(FALLBACK_TIMEOUT, connecting).await.map_err(|_| timed_out())??
+            let timeout_error = || io::Error::new(io::ErrorKind::TimedOut, "the connection timed out");
+            timeout(FALLBACK_TIMEOUT, connect_future).await.map_err(|_| timeout_error())??
         };
         match &self.tls {
             Some((tls, server_identity)) => {
@@ -366,13 +374,13 @@ impl PeerChannels for PeerDialer {
 
 /// Formats an error and its causes on one line.
 pub fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
+    let mut message = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
-        text = format!("{text}: {cause}");
+        message = format!("{message}: {cause}");
         source = cause.source();
     }
-    text
+    message
 }
 
 /// Returns the innermost cause's message, because transport errors themselves are uninformative.
@@ -390,8 +398,8 @@ fn clamp_flow_window(bytes: usize) -> u32 {
 
 impl Dialer for PeerDialer {
     fn max_connection_age(&self) -> Option<Duration> {
-        let age = self.tls.as_ref()?.renew_after;
-        Some(age.mul_f64(rand::rng().random_range(0.8..1.0)))
+        let renewal_age = self.tls.as_ref()?.renew_after;
+        Some(renewal_age.mul_f64(rand::rng().random_range(0.8..1.0)))
     }
 
     fn dial(&self, node: NodeId) -> BoxFuture<'static, Result<Channel, String>> {
@@ -412,11 +420,11 @@ impl Dialer for PeerDialer {
                 .connect_with_connector(connector)
                 .await
                 .map_err(|error| error_chain(&error))?;
-            // Check the first address in the background, so that the caller's next dial starts with the other address
-            // if the first leads to the wrong node.
+            // Check in the background that the first address leads to the expected node. If it does not, the next dial
+            // tries the second address first.
             if is_plaintext && let [first_address, _] = &addresses[..] {
                 let (first_address, channel) = (first_address.clone(), channel.clone());
-                tokio::spawn(async move { peer.verify(first_address, channel, node, hello).await });
+                tokio::spawn(async move { peer.verify_identity(first_address, channel, node, hello).await });
             }
             Ok(channel)
         }
@@ -450,10 +458,10 @@ mod tests {
     }
 
     /// Responds to greetings as the node with this id. Id 0 rejects them, like a node of another cluster.
-    struct Greeter(u32);
+    struct FakePeer(u32);
 
     #[tonic::async_trait]
-    impl PeerService for Greeter {
+    impl PeerService for FakePeer {
         type LinkStream = futures::stream::Empty<Result<v1::LinkResponse, Status>>;
 
         async fn link(
@@ -474,7 +482,7 @@ mod tests {
     async fn start_greeter(node: u32) -> String {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
-        let server = Server::builder().add_service(PeerServiceServer::new(Greeter(node)));
+        let server = Server::builder().add_service(PeerServiceServer::new(FakePeer(node)));
         tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
         address
     }
@@ -561,17 +569,17 @@ mod tests {
             nodes: vec![node_row(1, "http://127.0.0.1:7501"), node_row(2, "http://127.0.0.1:7502")],
         };
         let mut catalog = Catalog::default();
-        let mut apply = |change| {
+        let mut apply_and_update_dialer = |change| {
             catalog.apply(Command::new(Timestamp(1), change)).unwrap();
             dialer.update_addresses(&catalog);
         };
-        apply(Change::Genesis(genesis));
-        apply(Change::RegisterNode(node_row(2, "http://127.0.0.1:8502")));
-        apply(Change::RegisterNode(node_row(3, "http://127.0.0.1:8503")));
+        apply_and_update_dialer(Change::Genesis(genesis));
+        apply_and_update_dialer(Change::RegisterNode(node_row(2, "http://127.0.0.1:8502")));
+        apply_and_update_dialer(Change::RegisterNode(node_row(3, "http://127.0.0.1:8503")));
         assert_eq!(addresses(2).unwrap(), ["http://127.0.0.1:8502", "http://127.0.0.1:7502"]);
         assert_eq!(addresses(3).unwrap(), ["http://127.0.0.1:8503"]);
-        apply(Change::RegisterNode(node_row(3, "http://127.0.0.1:9503")));
-        apply(Change::RemoveNode(NodeId(2)));
+        apply_and_update_dialer(Change::RegisterNode(node_row(3, "http://127.0.0.1:9503")));
+        apply_and_update_dialer(Change::RemoveNode(NodeId(2)));
         assert_eq!(addresses(3).unwrap(), ["http://127.0.0.1:9503"]);
         assert!(addresses(2).is_some(), "until Raft can do without it");
     }

@@ -33,7 +33,7 @@ pub fn reserve_free(count: usize) -> Option<Vec<u16>> {
             break;
         }
         let port = first_port + ((start_index + step) % range_len) as u16;
-        // Bind the UDP port with the same number as a cross-process lock, so that the TCP port stays free for a node.
+        // Lock the port number across processes by binding it for UDP. The TCP port stays free for the node to bind.
         if let Ok(lock) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))
             && check_free(port).is_ok()
         {
@@ -53,8 +53,8 @@ fn first_four_bytes(uuid: uuid::Uuid) -> [u8; 4] {
 }
 
 fn ephemeral_range_start() -> Option<u16> {
-    let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
-    text.split_whitespace().next()?.parse().ok()
+    let port_range_text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
+    port_range_text.split_whitespace().next()?.parse().ok()
 }
 
 #[cfg(test)]

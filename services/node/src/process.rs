@@ -51,12 +51,12 @@ pub fn parse_kb_field(status: &str, key: &str) -> Option<u64> {
 
 /// The process start time in Unix seconds, from the contents of `/proc/self/stat` and `/proc/stat`.
 fn start_time_secs(process_stat: &str, system_stat: &str) -> Option<u64> {
-    let boot_time: u64 =
+    let boot_time_secs: u64 =
         system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
     // The start time is field 22. Field 2, the command name, is in brackets and may contain spaces.
-    let (_, values) = process_stat.rsplit_once(')')?;
-    let start_ticks: u64 = values.split_whitespace().nth(19)?.parse().ok()?;
-    Some(boot_time + start_ticks / CLOCK_TICKS_PER_SECOND)
+    let (_, fields_after_name) = process_stat.rsplit_once(')')?;
+    let start_ticks: u64 = fields_after_name.split_whitespace().nth(19)?.parse().ok()?;
+    Some(boot_time_secs + start_ticks / CLOCK_TICKS_PER_SECOND)
 }
 
 #[cfg(test)]
@@ -69,10 +69,11 @@ mod tests {
     fn collects_process_and_disk_metrics() {
         let metrics = Metrics::default();
         collect_process_metrics(&metrics, Path::new("."));
-        let text = metrics.encode();
+        let encoded_metrics = metrics.encode();
         let value = |name: &str| -> f64 {
-            let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-            line.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("no {name} in\n{text}"))
+            let line = encoded_metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            line.and_then(|value| value.parse().ok())
+                .unwrap_or_else(|| panic!("no {name} in\n{encoded_metrics}"))
         };
         assert!(value("process_cpu_seconds_total") >= 0.0);
         assert!(value("process_open_fds") >= 3.0 && value("process_max_fds") > value("process_open_fds"));
@@ -87,8 +88,8 @@ mod tests {
 
     #[test]
     fn parses_process_name_with_brackets_and_spaces() {
-        let process = format!("7 (a ) b) S {}12345 0 0", "1 ".repeat(18));
-        assert_eq!(start_time_secs(&process, "cpu 1\nbtime 1000\n"), Some(1_123));
+        let process_stat = format!("7 (a ) b) S {}12345 0 0", "1 ".repeat(18));
+        assert_eq!(start_time_secs(&process_stat, "cpu 1\nbtime 1000\n"), Some(1_123));
         assert_eq!(start_time_secs("", "btime 1000"), None);
         assert_eq!(parse_kb_field("VmSize:\t  12 kB\nVmRSS:\t  3 kB\n", "VmRSS:"), Some(3_072));
     }

@@ -95,14 +95,14 @@ mod tests {
 
     #[test]
     fn retains_recent_warnings_without_secrets() {
-        let key = format!("mk_{}_{}", "0".repeat(16), "7".repeat(64));
+        let api_key = format!("mk_{}_{}", "0".repeat(16), "7".repeat(64));
         tracing::subscriber::with_default(tracing_subscriber::registry().with(RecentWarningsLayer), || {
             tracing::info!("all is well");
             tracing::warn!(target: "h2::codec", "somebody else's");
             for number in 0..MAX_BUFFERED_LINES {
                 tracing::warn!(number, "again");
             }
-            tracing::error!(why = "gone", error = %key, "the disk is {}", "full");
+            tracing::error!(why = "gone", error = %api_key, "the disk is {}", "full");
             tracing::warn!("{}", "é".repeat(MAX_LINE_BYTES));
         });
         let buffered_lines = latest_lines(usize::MAX);

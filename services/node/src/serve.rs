@@ -76,14 +76,14 @@ struct Node {
     metrics: Arc<Metrics>,
     /// Recent sync latencies of the volume's disk.
     disk_syncs: Arc<DiskSyncLatencies>,
-    /// The sink for traced batches, or `None` if tracing is disabled.
+    /// Receives the batches to inspect for OpenTelemetry spans. `None` if tracing is disabled.
     traces: MaybeTraces,
 }
 
 /// The API services and the gRPC-Web handler. `None` until the node has opened its shards.
 type ServingSlot = Arc<RwLock<Option<(Admin, GrpcWebHandler)>>>;
 
-/// Services that the peer and admin listeners use, and that become available only after those have started.
+/// Services that the peer and admin listeners use. The listeners start first, so the services are filled in later.
 #[derive(Default)]
 struct LateServices {
     shard_host: Arc<OnceLock<Arc<ShardHost>>>,
@@ -123,13 +123,13 @@ pub async fn serve_on(
     let stop = stop.child_token();
     let _stop_on_drop = stop.clone().drop_guard();
     let node_task = tokio::task::spawn_blocking(move || {
-        let workers = config.runtime.workers;
-        runtime::run(workers, data_dir, async move |data_dir: &DataDir| {
+        let worker_threads = config.runtime.workers;
+        runtime::run_on_new_runtime(worker_threads, data_dir, async move |data_dir: &DataDir| {
             Box::pin(run_components(config, tls, clock, data_dir, stop)).await
         })
     });
     match node_task.await.map_err(JoinError::try_into_panic) {
-        Ok(outcome) => outcome,
+        Ok(serve_result) => serve_result,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
         // The caller's runtime shut down before the node started.
         Err(Err(_)) => Ok(()),
@@ -173,9 +173,9 @@ async fn run_components(
         cause = wait_for_restore(&node) => Some(Err(cause)),
         () = stop.cancelled() => None,
     };
-    let outcome = match join_result {
+    let serve_result = match join_result {
         Some(Ok(())) => {
-            let failure = async {
+            let first_failure = async {
                 tokio::select! {
                     cause = wait_for_failure("peer", &mut peer_server) => cause,
                     cause = wait_for_failure("admin", &mut admin_server) => cause,
@@ -183,7 +183,7 @@ async fn run_components(
                     cause = wait_for_restore(&node) => cause,
                 }
             };
-            run_with_storage(&node, data_dir, agent, &services, listeners.clients, failure, &stop).await
+            run_with_storage(&node, data_dir, agent, &services, listeners.clients, first_failure, &stop).await
         }
         Some(Err(error)) => Err(error),
         None => Ok(()),
@@ -194,7 +194,7 @@ async fn run_components(
     peer_server.abort();
     admin_server.abort();
     raft_groups.close().await;
-    let marker_result = match &outcome {
+    let marker_result = match &serve_result {
         Err(ServeError::Bootstrap(BootstrapError::Superseded(_))) => data_dir.mark_superseded(),
         Err(ServeError::Bootstrap(error)) if error.is_removal() => data_dir.mark_removed(),
         _ => Ok(()),
@@ -202,7 +202,7 @@ async fn run_components(
     if let Err(error) = marker_result {
         tracing::warn!(%error, "failed to write the marker file that blocks a restart; do not restart this node");
     }
-    outcome
+    serve_result
 }
 
 /// Waits until the region is restored under a new incarnation, after which this process must not write.
@@ -224,14 +224,15 @@ async fn run_with_storage(
 ) -> Result<(), ServeError> {
     gaps::load_and_persist(node.region.gaps(), &data_dir.layout.root);
     let storage = Storage::open(node, data_dir)?;
-    let outcome = serve_shards(node, &storage.shard_host, agent, services, listeners, failure, stop).await;
+    let serve_result =
+        serve_shards(node, &storage.shard_host, agent, services, listeners, failure, stop).await;
     // Close the storage even after a failure, because RocksDB aborts a process that exits with its files open. Closing
-    // also flushes the applied frames, the only ones that a node keeps from a past incarnation.
+    // also flushes the index. After a region restore, the node keeps only the frames that it has applied.
     node.region.close();
     storage.close().await;
     *services.serving_slot.write() = None;
     tracing::info!("stopped");
-    outcome
+    serve_result
 }
 
 /// Serves clients, links and the region's other nodes from the open shards, until `stop` is cancelled or something

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use meridian_tls::{Audience, ClientTls, NodeName, ServerTls, TlsError, TlsFiles};
+use meridian_tls::{ClientTls, ListenerAudience, NodeName, ServerTls, TlsError, TlsFiles};
 use meridian_transport::metrics::{CertificateLabel, ListenerLabel, Metrics, SetCounter as _};
 use meridian_types::ClusterUuid;
 use meridian_wire::v1;
@@ -31,11 +31,11 @@ pub(crate) struct PeerTls {
 }
 
 /// A listener's name, the kind of peer that it accepts, and its TLS files.
-type ListenerFiles = (&'static str, Audience, TlsFiles);
+type ListenerFiles = (&'static str, ListenerAudience, TlsFiles);
 
 fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
     let tls = &config.tls;
-    let files = |paths: [&Option<PathBuf>; 4]| {
+    let resolve_tls_files = |paths: [&Option<PathBuf>; 4]| {
         let [certificate, key, ca, crl] =
             paths.map(|path| path.as_ref().map(|path| config.resolve_path(path)));
         TlsFiles { certificate, key, ca, crl }
@@ -44,15 +44,19 @@ fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
     [
         (
             "client",
-            Audience::Clients,
-            files([&tls.client_cert, &tls.client_key, &tls.client_ca, &tls.client_crl]),
+            ListenerAudience::Clients,
+            resolve_tls_files([&tls.client_cert, &tls.client_key, &tls.client_ca, &tls.client_crl]),
         ),
         (
             "peer",
-            Audience::Nodes(local_node),
-            files([&tls.peer_cert, &tls.peer_key, &tls.peer_ca, &tls.peer_crl]),
+            ListenerAudience::Nodes(local_node),
+            resolve_tls_files([&tls.peer_cert, &tls.peer_key, &tls.peer_ca, &tls.peer_crl]),
         ),
-        ("admin", Audience::Operators, files([&tls.admin_cert, &tls.admin_key, &None, &None])),
+        (
+            "admin",
+            ListenerAudience::Operators,
+            resolve_tls_files([&tls.admin_cert, &tls.admin_key, &None, &None]),
+        ),
     ]
 }
 

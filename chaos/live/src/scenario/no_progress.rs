@@ -99,7 +99,8 @@ fn is_relayed(harness: &Harness, eu_node: usize) -> bool {
     let log = harness.cluster.node(eu_node).log();
     let is_link_event = |line: &&str| {
         line.contains("region=us")
-            && (line.contains("connected to the remote region") || line.contains("origin region is reachable again"))
+            && (line.contains("connected to the remote region")
+                || line.contains("origin region is reachable again"))
     };
     log.lines()
         .rfind(is_link_event)

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event as BatchEvent, Producer, Sequence};
 use meridian_metadata::catalog::has_recovered;
-use meridian_shard::{Ack, Input, Publish, Rejection, RequestId, find_past_producer};
+use meridian_shard::{Ack, Input, Publish, PublishRejection, RequestId, find_past_producer};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{
     Incarnation, Lane, NodeId, Origin, Partition, ProducerEpoch, ProducerId, ShardId, StreamId, TenantId,
@@ -264,7 +264,7 @@ impl SimCluster {
             let delay = self.random_up_to(self.swarm_config.max_lan_delay_us);
             return self.schedule_after(
                 delay,
-                Event::PublishResponse { client, batch_id, response: Err(Rejection::NotLeader) },
+                Event::PublishResponse { client, batch_id, response: Err(PublishRejection::NotLeader) },
             );
         }
         let Some(process) = self.process(pid) else { return };
@@ -308,7 +308,7 @@ impl SimCluster {
         &mut self,
         client_index: usize,
         batch_id: u64,
-        response: Result<Ack, Rejection>,
+        response: Result<Ack, PublishRejection>,
     ) {
         self.trace.write_line(
             self.now_us,
@@ -335,7 +335,7 @@ impl SimCluster {
                 }
             }
             Err(rejection) => {
-                if matches!(rejection, Rejection::ProducerFenced { .. }) {
+                if matches!(rejection, PublishRejection::ProducerFenced { .. }) {
                     let message = format!("batch {batch_id} of the newest producer is refused: {rejection}");
                     return self.record_result(Invariant::NoGapOrDuplicate, Err(message));
                 }
@@ -343,8 +343,10 @@ impl SimCluster {
                     batch.attempt_id = None;
                 }
                 // A restored region may have lost the producer's state, so pending batches restart in a new epoch.
-                let is_sequence_error =
-                    matches!(rejection, Rejection::OutOfSequence { .. } | Rejection::ProducerExpired);
+                let is_sequence_error = matches!(
+                    rejection,
+                    PublishRejection::OutOfSequence { .. } | PublishRejection::ProducerExpired
+                );
                 client.sequence_errors += u32::from(is_sequence_error && position == 0);
                 if client.sequence_errors > 3
                     && self.placement_groups[self.current_groups[self.clients.producers[client_index].region]]
@@ -445,7 +447,7 @@ impl SimCluster {
                 return None;
             }
         };
-        let (mut frames, mut end) = (read.frames, read.end);
+        let (mut frames, mut end) = (read.frames, read.end_offset);
         if mutant::is(Mutant::UncommittedLeaves)
             && let Some(host) = process.hosts.get(&shard)
         {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_mirror::Connections;
+use meridian_mirror::LinkConnections;
 use meridian_shard::Input;
 use meridian_storage::{PowerLoss, VolumeError};
 use meridian_types::{NodeId, ShardId};
@@ -40,7 +40,7 @@ impl SimCluster {
         }
         if crash_mid_round && !round_entries.is_empty() && !node.disk.crashed() {
             // Crash during the write or the fsync of the pending entries.
-            node.disk.crash_at(node.disk.ops() + ops_until_crash);
+            node.disk.crash_at(node.disk.op_count() + ops_until_crash);
             let _ = process.volume.write_round(&round_entries);
             self.coverage.hit("fault: crash in the middle of a round");
         }
@@ -93,7 +93,7 @@ impl SimCluster {
         }
         let origin = node.origin;
         if crash_at_startup {
-            node.disk.crash_at(node.disk.ops() + ops_until_crash);
+            node.disk.crash_at(node.disk.op_count() + ops_until_crash);
         }
         let report = match node.start(generation, config, &hosted_shards, &self.checkers) {
             Ok(report) => report,
@@ -188,7 +188,7 @@ impl SimCluster {
         node.in_flight_logs = node.stored_logs.clone();
         for remote_region in (0..regions).filter(|remote_region| *remote_region != node.region) {
             let connections =
-                Connections::new(Self::link_config(self.swarm_config.link_credit_bytes, origin), id);
+                LinkConnections::new(Self::link_config(self.swarm_config.link_credit_bytes, origin), id);
             let link = MirrorLink {
                 state_machine: connections,
                 open_connections: BTreeMap::new(),

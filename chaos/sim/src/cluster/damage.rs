@@ -191,7 +191,7 @@ pub(super) fn start_repairs(cluster: &mut SimCluster, pid: ProcessId) {
         }
     }
     for range in ranges {
-        if cluster.process(pid).is_some_and(|process| process.reader.recheck(&range)) {
+        if cluster.process(pid).is_some_and(|process| process.reader.recheck_range(&range)) {
             cluster.coverage.hit("repair: the frames are whole");
             continue;
         }
@@ -297,12 +297,12 @@ fn damageable_rounds(node: &Node) -> Vec<RoundLocation> {
         for (block, i) in bytes.chunks_exact(BLOCK_BYTES).zip(0u64..) {
             let byte_offset = i * BLOCK_BYTES as u64;
             let header = RoundHeader::decode_any_generation(block, &secret, byte_offset).ok();
-            if let Some(header) = header.filter(|header| header.number < last_synced_round) {
+            if let Some(header) = header.filter(|header| header.round_number < last_synced_round) {
                 rounds.push(RoundLocation { file_number: file, byte_offset, header });
             }
         }
     }
-    rounds.sort_by_key(|round| round.header.number);
+    rounds.sort_by_key(|round| round.header.round_number);
     rounds
 }
 

@@ -122,7 +122,7 @@ impl SimCluster {
             Completion::Promise(epoch) => Some(Input::Promised { epoch }),
             Completion::Doubt(from) => from.is_none().then_some(Input::DoubtCleared),
             Completion::Truncation(LogPoint { seq, chain_hash, .. }) => {
-                Some(Input::Flushed { seq, chain: chain_hash })
+                Some(Input::Flushed { seq, chain_hash })
             }
             Completion::Discarded | Completion::Settled(_) => None,
             Completion::Repaired(verified_frames, locations) => {
@@ -145,7 +145,7 @@ impl SimCluster {
                         last_flushed = Some(point);
                     }
                 }
-                last_flushed.map(|LogPoint { seq, chain_hash, .. }| Input::Flushed { seq, chain: chain_hash })
+                last_flushed.map(|LogPoint { seq, chain_hash, .. }| Input::Flushed { seq, chain_hash })
             }
         };
         if let Some(input) = input {

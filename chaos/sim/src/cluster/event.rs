@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use meridian_metadata::driver;
 use meridian_mirror::{FeedEffect, FeedInput, LinkEffect, RejectReason};
-use meridian_shard::{Ack, DamagedRange, Message, Publish, Rejection, RequestId};
+use meridian_shard::{Ack, DamagedRange, Message, Publish, PublishRejection, RequestId};
 use meridian_types::{Boot, LeaderEpoch, NodeId, Seq, ShardId};
 
 use crate::write_queue::Completion;
@@ -84,7 +84,7 @@ pub enum Event {
     ReplicaMessage { from: NodeId, to: ProcessId, shard: ShardId, message: Box<Message> },
     ClientOperation,
     Publish { node: NodeId, client: usize, batch_id: u64, publish: Box<Publish> },
-    PublishResponse { client: usize, batch_id: u64, response: Result<Ack, Rejection> },
+    PublishResponse { client: usize, batch_id: u64, response: Result<Ack, PublishRejection> },
     PublishTimedOut { client: usize, attempt_id: u64 },
     SendPending(usize),
     InjectFault,

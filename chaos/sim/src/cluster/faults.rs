@@ -461,7 +461,7 @@ impl SimCluster {
                 // Crash the disk during one of its next operations.
                 _ => {
                     if let Some(node) = self.nodes.get(&id) {
-                        node.disk.crash_at(node.disk.ops() + 1 + delay % 6);
+                        node.disk.crash_at(node.disk.op_count() + 1 + delay % 6);
                     }
                 }
             }

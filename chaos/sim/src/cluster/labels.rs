@@ -43,7 +43,7 @@ pub fn replica_input_label(input: &Input) -> &'static str {
         Input::LatestEpoch { .. } => "Begun",
         Input::DoubtCleared => "Sure",
         Input::RecoveredAppliedMark(_) => "WasApplied",
-        Input::Skipped(_) => "Skipped",
+        Input::SkippedDroppedRun(_) => "Skipped",
     }
 }
 
@@ -77,7 +77,7 @@ pub fn feed_input_label(input: &FeedInput) -> &'static str {
         FeedInput::Credit(_) => "feed takes Credit",
         FeedInput::Withdraw(_) => "feed takes Withdraw",
         FeedInput::Advanced(..) => "feed takes Advanced",
-        FeedInput::LookedUp { chain: Ok(Some(_)), .. } => "feed takes LookedUp",
+        FeedInput::LookedUp { chain_hash: Ok(Some(_)), .. } => "feed takes LookedUp",
         FeedInput::LookedUp { .. } => "feed takes LookedUp, not found",
         FeedInput::Read { .. } => "feed takes Read",
         FeedInput::SendMarks { .. } => "feed takes TellMarks",
@@ -156,7 +156,7 @@ pub fn effect_label(effect: &Effect) -> &'static str {
         Effect::RespondToFence(FenceResponse::Rejected { .. }) => "effect: Answer refused",
         Effect::Apply { .. } => "effect: Apply",
         Effect::Send { .. } => "effect: Send",
-        Effect::Feed { .. } => "effect: Feed",
+        Effect::StartFeeding { .. } => "effect: Feed",
         Effect::StopFeeding => "effect: StopFeeding",
         Effect::Ack { ack, .. } if ack.is_duplicate => "effect: Ack of a duplicate",
         Effect::Ack { .. } => "effect: Ack",

@@ -129,10 +129,10 @@ impl SimCluster {
         let applied_point = lookup.and_then(|(seq, epoch)| match &message {
             // A deleted frame cannot be compared, so accept the probed position only from a trusted peer or on a
             // mirror, as the shard task does.
-            Message::Probe { point, is_trusted, .. }
+            Message::Probe { point, is_known_to_match, .. }
                 if process.reader.is_dropped(shard, seq).unwrap_or(false) =>
             {
-                Some(if *is_trusted || is_mirror { *point } else { LogPoint::START })
+                Some(if *is_known_to_match || is_mirror { *point } else { LogPoint::START })
             }
             _ => process.newest_point(shard, seq, epoch),
         });

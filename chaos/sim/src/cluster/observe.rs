@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_shard::{Ack, Rejection, RequestId, ShardKind};
+use meridian_shard::{Ack, PublishRejection, RequestId, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::{NodeId, Seq, ShardId};
 
@@ -196,15 +196,15 @@ pub(super) fn on_reject(
     pid: ProcessId,
     shard: ShardId,
     request: RequestId,
-    rejection: Rejection,
+    rejection: PublishRejection,
 ) {
     cluster.coverage.hit(match &rejection {
-        Rejection::NotLeader => "reject: NotLeader",
-        Rejection::ProducerFenced { .. } => "reject: ProducerFenced",
-        Rejection::ProducerExpired => "reject: ProducerExpired",
-        Rejection::OutOfSequence { .. } => "reject: OutOfSequence",
-        Rejection::PartitionsChanged { .. } => "reject: PartitionsChanged",
-        Rejection::Damaged => "reject: Damaged",
+        PublishRejection::NotLeader => "reject: NotLeader",
+        PublishRejection::ProducerFenced { .. } => "reject: ProducerFenced",
+        PublishRejection::ProducerExpired => "reject: ProducerExpired",
+        PublishRejection::OutOfSequence { .. } => "reject: OutOfSequence",
+        PublishRejection::PartitionsChanged { .. } => "reject: PartitionsChanged",
+        PublishRejection::Damaged => "reject: Damaged",
     });
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     match host.pending_requests.get(&request) {
@@ -241,7 +241,7 @@ fn respond_to_client(
     cluster: &mut SimCluster,
     client: usize,
     batch_id: u64,
-    response: Result<Ack, Rejection>,
+    response: Result<Ack, PublishRejection>,
 ) {
     let is_failing = cluster.failing_regions.contains_key(&cluster.clients.region_of(client));
     if is_failing || cluster.percent_chance(if cluster.faults_stopped { 0 } else { 4 }) {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use meridian_metadata::driver::{Config, Driver, Effect, Heartbeat, Input, LeaderReport};
+use meridian_metadata::driver::{Config, Effect, Heartbeat, Input, LeaderReport, PlacementDriver};
 use meridian_metadata::members::{
     DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_membership_step,
 };
@@ -47,7 +47,7 @@ pub struct PlacementGroup {
 /// One node's period as Raft leader, with the placement driver that it runs.
 struct Leadership {
     node: NodeId,
-    driver: Driver,
+    driver: PlacementDriver,
     is_deposed: bool,
 }
 
@@ -134,7 +134,7 @@ impl SimCluster {
                     voters.into_iter().filter(|id| self.reaches_majority(group, *id)).collect();
                 let Some(node) = self.pick_random(&candidates) else { return };
                 let leadership = self.next_id();
-                let mut driver = Driver::new(self.driver_config(group), self.monotonic_time());
+                let mut driver = PlacementDriver::new(self.driver_config(group), self.monotonic_time());
                 let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
                 for (heartbeat, received_at) in process.iter().flat_map(|process| process.heartbeats.values())
                 {

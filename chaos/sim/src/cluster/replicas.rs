@@ -115,7 +115,7 @@ impl SimCluster {
                 }
                 self.send(local_node, to, Packet::Replica(shard, message));
             }
-            Effect::Feed { to, epoch, after } => {
+            Effect::StartFeeding { to, epoch, after } => {
                 let connection_id = self.network.connection_id(local_node, to);
                 if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
                     let feed = FollowerFeed {
@@ -230,13 +230,13 @@ impl SimCluster {
         let mut responses = Vec::new();
         for (epoch, requester) in std::mem::take(&mut host.pending_fences) {
             let outcome = match response {
-                FenceResponse::Promised { end, doubt_from, .. } if epoch == requested_epoch => {
-                    let end = if mutant::is(Mutant::ShortestWins) { LogEnd::default() } else { end };
+                FenceResponse::Promised { end: log_end, doubt_from, .. } if epoch == requested_epoch => {
+                    let log_end = if mutant::is(Mutant::ShortestWins) { LogEnd::default() } else { log_end };
                     let doubt_from = doubt_from.filter(|_| !mutant::is(Mutant::DoubtCounts));
-                    driver::FenceOutcome::Promised { end, unsure_from: doubt_from }
+                    driver::FenceOutcome::Promised { log_end, damaged_from_seq: doubt_from }
                 }
                 _ if epoch == requested_epoch || epoch < promised_epoch => {
-                    driver::FenceOutcome::Rejected { promised: promised_epoch }
+                    driver::FenceOutcome::Rejected { promised_epoch }
                 }
                 _ => {
                     host.pending_fences.push((epoch, requester));

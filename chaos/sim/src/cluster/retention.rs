@@ -162,7 +162,7 @@ pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
     let mut released_files = Vec::new();
     if !settled_files.is_empty() {
         if inject_crash {
-            node.disk.crash_at(node.disk.ops() + ops_until_crash);
+            node.disk.crash_at(node.disk.op_count() + ops_until_crash);
             cluster.coverage.hit("fault: crash while files are released");
         }
         match process.volume.release(&settled_files, &applied_seqs) {

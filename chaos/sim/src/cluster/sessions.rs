@@ -25,7 +25,7 @@ pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request
     };
     let Some(process) = cluster.process(pid) else { return };
     let input = match request {
-        LinkEffect::Fetch { shard, from_seq, chain_before: chain_hash_before } => {
+        LinkEffect::Fetch { shard, from_seq, prev_chain_hash: chain_hash_before } => {
             let mark = process.hosts.get(&shard).map(source_mark).filter(|_| !is_elsewhere);
             if mark.is_some_and(|mark| mark.is_origin_leader && from_seq.prev() > mark.seq) {
                 return confirm_leadership(
@@ -38,7 +38,7 @@ pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request
             FeedInput::Fetch {
                 shard,
                 from: from_seq,
-                through: None,
+                through_seq: None,
                 prev_chain_hash: chain_hash_before,
                 mark,
             }
@@ -120,7 +120,7 @@ pub(super) fn on_leadership_confirmed(
         step_session(
             cluster,
             connection,
-            FeedInput::Fetch { shard, from, through: None, prev_chain_hash: chain_hash_before, mark },
+            FeedInput::Fetch { shard, from, through_seq: None, prev_chain_hash: chain_hash_before, mark },
         );
     }
 }
@@ -192,7 +192,7 @@ pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: Fee
                     chain_hash => chain_hash,
                 };
                 let chain_hash = chain_hash.map_err(|error| error.to_string());
-                let input = FeedInput::LookedUp { shard, fetch_id, chain: chain_hash };
+                let input = FeedInput::LookedUp { shard, fetch_id, chain_hash };
                 cluster.schedule_after(delay, Event::SessionInput(connection, Box::new(input)));
             }
             FeedEffect::Read { shard, fetch_id, from, max_bytes } => {

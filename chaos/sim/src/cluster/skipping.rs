@@ -77,7 +77,7 @@ pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard:
             host.skip_buffer.pop_checkpoint();
             continue;
         }
-        match host.replica.may_skip(epoch) {
+        match host.replica.may_install_checkpoint(epoch) {
             // Accept the checkpoint only if it adjoins the log, because a gap before it means that a message was lost.
             Some(true) if checkpoint.header.seq <= next => {}
             None => return,
@@ -181,7 +181,7 @@ fn skip_to_checkpoint(
         Some(last_header) => DroppedRun::new(&last_header, Timestamp(0)),
         None => dropped_run,
     };
-    cluster.step_replica(pid.node, shard, Input::Skipped(reported_run));
+    cluster.step_replica(pid.node, shard, Input::SkippedDroppedRun(reported_run));
     sessions::notify_sessions(cluster, pid, shard);
     true
 }

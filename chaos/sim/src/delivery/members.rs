@@ -293,8 +293,12 @@ impl GroupSim {
         {
             (committer, claimed_epochs[0].1) = (owned.owner.clone().unwrap_or(committer), owned.epoch);
         }
-        let commit =
-            Commit { owned_epochs: &claimed_epochs, cursor, notes: &BTreeMap::new(), allow_rewind: false };
+        let commit = Commit {
+            owned_epochs: &claimed_epochs,
+            cursor,
+            offset_metadata: &BTreeMap::new(),
+            allow_rewind: false,
+        };
         let (lost_partitions, changed_partitions) =
             self.group.commit(&committer, commit, env.partition_count, env.clocks().time);
         env.coverage.add("group: a commit is refused", lost_partitions.len() as u64);

@@ -55,10 +55,16 @@ impl Transaction {
         let event = Event { value: Some(value.into()), timestamp: Timestamp(1), ..Event::default() };
         batch.push(&event).expect("a small event");
         let batch = set_transactional_flag(batch.build().expect("a batch"));
-        let length = i32::try_from(batch.len()).expect("a small batch").to_be_bytes();
+        let batch_len_bytes = i32::try_from(batch.len()).expect("a small batch").to_be_bytes();
         let (acks, timeout) = ((-1_i16).to_be_bytes(), 30_000_i32.to_be_bytes());
-        let fields: [&[u8]; 6] =
-            [&encode_string(TRANSACTIONAL_ID), &acks, &timeout, &encode_partition_0(topic), &length, &batch];
+        let fields: [&[u8]; 6] = [
+            &encode_string(TRANSACTIONAL_ID),
+            &acks,
+            &timeout,
+            &encode_partition_0(topic),
+            &batch_len_bytes,
+            &batch,
+        ];
         // The error code is 22 bytes from the end: it is followed by offset i64, time i64 and throttle i32.
         request_until_ok(&self.address, PRODUCE, &fields, |response_len| response_len - 22);
     }
@@ -110,8 +116,8 @@ pub fn fetch_error(address: &str, topic: &str, fetch_offset: i64) -> i16 {
 
 /// Encodes a list of one topic with partition 0, up to the partition index.
 fn encode_partition_0(topic: &str) -> Vec<u8> {
-    let one = 1_i32.to_be_bytes();
-    [&one[..], &encode_string(topic), &one, &[0; 4]].concat()
+    let array_len_one = 1_i32.to_be_bytes();
+    [&array_len_one[..], &encode_string(topic), &array_len_one, &[0; 4]].concat()
 }
 
 fn encode_string(text: &str) -> Vec<u8> {

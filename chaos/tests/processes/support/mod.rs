@@ -5,8 +5,8 @@ pub mod kafka;
 pub mod members;
 pub mod peer_proxy;
 
-/// Prevents elections by raising the failure timeout. With the default, a node that stalls for a second misses its own
-/// heartbeats and is elected again.
+/// Prevents leader elections by raising the failure timeout. With the default timeout, a pause of one second makes a
+/// node miss its own heartbeats, which triggers an election.
 pub fn tolerate_long_pauses(table: &mut toml::Table) {
     let placement = table.entry("placement").or_insert_with(|| toml::Table::new().into());
     let placement = placement.as_table_mut().expect("a section");

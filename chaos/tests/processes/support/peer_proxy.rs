@@ -1,4 +1,5 @@
-//! A TCP proxy for all peer traffic between single-node regions, which can be cut while the nodes run.
+//! A TCP proxy for all peer traffic between single-node regions. It can simulate a network partition while the nodes
+//! run.
 
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,7 +12,7 @@ pub struct PeerProxy(Arc<Mutex<ProxyState>>);
 
 #[derive(Default)]
 struct ProxyState {
-    is_cut: bool,
+    is_partitioned: bool,
     /// Both sockets of each proxied connection, kept so that `cut` can close them.
     sockets: Vec<TcpStream>,
 }
@@ -27,8 +28,8 @@ impl PeerProxy {
             let id = i64::from(cluster.node_id(node));
             let mut advertised_address = String::new();
             cluster.edit_config(node, |config| {
-                let rows = config["cluster"]["nodes"].as_array().expect("the founders");
-                let node_row = rows
+                let founder_nodes = config["cluster"]["nodes"].as_array().expect("the founders");
+                let node_row = founder_nodes
                     .iter()
                     .find(|row| row["id"].as_integer() == Some(id))
                     .expect("the node is a founder");
@@ -54,10 +55,10 @@ impl PeerProxy {
         });
     }
 
-    /// Closes all connections and drops new ones.
+    /// Simulates a network partition: closes all connections and drops new ones.
     pub fn cut(&self) {
         let mut state = self.0.lock().expect("the lock is not poisoned");
-        state.is_cut = true;
+        state.is_partitioned = true;
         for socket in state.sockets.drain(..) {
             // Ignore errors, because the connection may already be closed.
             let _ = socket.shutdown(Shutdown::Both);
@@ -66,14 +67,14 @@ impl PeerProxy {
 
     /// Accepts new connections again.
     pub fn heal(&self) {
-        self.0.lock().expect("the lock is not poisoned").is_cut = false;
+        self.0.lock().expect("the lock is not poisoned").is_partitioned = false;
     }
 }
 
-/// Copies bytes in both directions until one side closes. Does nothing while the proxy is cut.
+/// Copies bytes in both directions until one side closes. Does nothing during a simulated network partition.
 fn relay(inbound: &TcpStream, outbound: &TcpStream, state: &Mutex<ProxyState>) -> io::Result<()> {
     let mut state = state.lock().expect("the lock is not poisoned");
-    if state.is_cut {
+    if state.is_partitioned {
         return Ok(());
     }
     for (from, to) in [(inbound, outbound), (outbound, inbound)] {

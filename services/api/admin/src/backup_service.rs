@@ -24,7 +24,7 @@ impl BackupApi {
         group: &str,
     ) -> Result<ResolvedGroup, ApiError> {
         self.0.check_ready()?;
-        GroupApi(self.0.groups().clone()).resolve(stream, group).await
+        GroupApi(self.0.groups().clone()).resolve_group(stream, group).await
     }
 
     async fn export_group_state(

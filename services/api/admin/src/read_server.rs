@@ -36,7 +36,7 @@ use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 /// Maximum bytes of read responses in flight to one peer. The budget is per peer, so that a peer that stops reading
 /// blocks no others and nodes cannot deadlock on each other's memory.
 pub const PEER_READ_BUDGET_BYTES: u64 = 16 << 20;
-/// How often to check that watched shards are still served locally.
+/// How often to check that this node still serves the shards that a peer is watching.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum changed lanes listed in one watch response. Beyond this, their shards are reported instead.
 const MAX_REPORTED_LANES: usize = 512;
@@ -84,8 +84,8 @@ impl ReadServer {
         extensions: &Extensions,
         validate_peer: fn(&Region, &v1::Hello, &Extensions) -> Result<NodeId, ApiError>,
     ) -> Result<(Admin, NodeId), ApiError> {
-        let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
-        let admin = self.admin.get().cloned().ok_or_else(not_ready)?;
+        let not_ready_error = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
+        let admin = self.admin.get().cloned().ok_or_else(not_ready_error)?;
         let call = call
             .ok_or_else(|| peer_rejected("the request does not identify the sending and receiving nodes"))?;
         let hello = call.from.as_ref().ok_or_else(|| {
@@ -137,9 +137,13 @@ fn parse_served_lane(admin: &Admin, lane: Option<&v1::Lane>) -> Result<Lane, Api
         lane.ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request does not specify a lane"))?;
     let lane = Lane::try_from(lane)?;
     // An unknown origin is a retryable error, because this node's catalog may be behind.
-    let unknown_origin =
-        || ApiError::new(Reason::NotReady, format!("cannot read lane {lane}: this node does not know the lane's origin region yet"));
-    let shard = admin.reads().shard_of(lane).ok_or_else(unknown_origin)?;
+    let unknown_origin_error = || {
+        ApiError::new(
+            Reason::NotReady,
+            format!("cannot read lane {lane}: this node does not know the lane's origin region yet"),
+        )
+    };
+    let shard = admin.reads().shard_of(lane).ok_or_else(unknown_origin_error)?;
     if admin.region().serves_reads(shard) { Ok(lane) } else { Err(shard_not_served(shard)) }
 }
 
@@ -185,8 +189,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let max_bytes = request.max_bytes.min(admin.gateway().config().subscriber_buffer_bytes as u64).max(1);
         let limit_bytes = usize::try_from(max_bytes.min(budget.capacity())).unwrap_or(usize::MAX);
         let start_offset = Offset(request.from);
-        let read = || admin.reads().read_local(lane, start_offset, limit_bytes);
-        let (batches, end, permit) = read_with_permit(&budget, limit_bytes, read).await?;
+        let read_batches = || admin.reads().read_local(lane, start_offset, limit_bytes);
+        let (batches, end, permit) = read_with_permit(&budget, limit_bytes, read_batches).await?;
         Ok(Response::new(futures::stream::iter(read_responses(batches, end, permit)).boxed()))
     }
 
@@ -197,8 +201,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let (served_shards, not_here) = split_served(&admin, parse_shards(&request.shards)?);
-        let time = request.time_ms.map(Timestamp);
-        let extents = admin.reads().local_extents(StreamId(request.stream_id), served_shards, time).await?;
+        let seek_time = request.time_ms.map(Timestamp);
+        let extents =
+            admin.reads().local_extents(StreamId(request.stream_id), served_shards, seek_time).await?;
         Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
     }
 
@@ -352,7 +357,8 @@ fn read_responses(
 struct LaneWatchTask {
     admin: Admin,
     lane_watch: LaneWatch,
-    /// Shards to report as served by this node. Accumulates until the peer has read the previous response.
+    /// Shards that the next watch response reports as served by this node. The set grows until the peer has read the
+    /// previous response.
     served_shards: BTreeSet<ShardId>,
     unserved_shards: BTreeSet<ShardId>,
     appended_lanes: BTreeSet<Lane>,

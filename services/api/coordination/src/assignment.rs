@@ -13,7 +13,8 @@ pub fn assign(current: &[Option<usize>], members: usize) -> Vec<Option<usize>> {
         partitions_per_member[*member] += 1;
     }
     let (base_share, remainder) = (current.len() / members, current.len() % members);
-    // The members that own the most partitions get the remainder, so that fewer partitions move.
+    // If the partitions do not divide evenly, give the extra ones to the members that already own the most, so that
+    // fewer partitions move.
     let mut members_by_load: Vec<usize> = (0..members).collect();
     members_by_load.sort_by_key(|member| std::cmp::Reverse(partitions_per_member[*member]));
     let mut remaining_capacity = vec![base_share; members];
@@ -40,11 +41,15 @@ mod tests {
 
     #[test]
     fn new_member_takes_partitions_from_largest_owners() {
-        let before = assign(&[None; 7], 2);
-        let after = assign(&before, 3);
-        let unmoved = before.iter().zip(&after).filter(|(before, after)| before == after).count();
-        assert_eq!(unmoved, 5, "{before:?} {after:?}");
-        assert_eq!(assign(&after, 3), after, "nothing changes without a reason");
+        let old_assignment = assign(&[None; 7], 2);
+        let new_assignment = assign(&old_assignment, 3);
+        let unmoved_count = old_assignment
+            .iter()
+            .zip(&new_assignment)
+            .filter(|(old_assignment, new_assignment)| old_assignment == new_assignment)
+            .count();
+        assert_eq!(unmoved_count, 5, "{old_assignment:?} {new_assignment:?}");
+        assert_eq!(assign(&new_assignment, 3), new_assignment, "nothing changes without a reason");
     }
 
     #[test]
@@ -58,13 +63,13 @@ mod tests {
         fn assignment_is_balanced_and_sticky(members in 1_usize..9, current in prop::collection::vec(prop::option::of(0_usize..9), 0..40)) {
             let current: Vec<Option<usize>> = current.into_iter().map(|owner| owner.filter(|owner| *owner < members)).collect();
             let assignment = assign(&current, members);
-            let count = |owners: &[Option<usize>], member| owners.iter().filter(|owner| **owner == Some(member)).count();
-            let shares: Vec<usize> = (0..members).map(|member| count(&assignment, member)).collect();
-            prop_assert_eq!(shares.iter().sum::<usize>(), current.len());
-            prop_assert!(shares.iter().max().unwrap() - shares.iter().min().unwrap() <= 1);
-            for (member, share) in shares.iter().enumerate() {
-                let unmoved = current.iter().zip(&assignment).filter(|(current, target)| **current == Some(member) && current == target).count();
-                prop_assert_eq!(unmoved, count(&current, member).min(*share), "it gives up no more than it must");
+            let count_owned = |owners: &[Option<usize>], member| owners.iter().filter(|owner| **owner == Some(member)).count();
+            let partition_counts: Vec<usize> = (0..members).map(|member| count_owned(&assignment, member)).collect();
+            prop_assert_eq!(partition_counts.iter().sum::<usize>(), current.len());
+            prop_assert!(partition_counts.iter().max().unwrap() - partition_counts.iter().min().unwrap() <= 1);
+            for (member, share) in partition_counts.iter().enumerate() {
+                let unmoved_count = current.iter().zip(&assignment).filter(|(current, target)| **current == Some(member) && current == target).count();
+                prop_assert_eq!(unmoved_count, count_owned(&current, member).min(*share), "it gives up no more than it must");
             }
         }
     }

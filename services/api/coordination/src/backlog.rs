@@ -1,18 +1,18 @@
-//! Packs rows into frames while they wait to be appended to a shard's log.
+//! Packs state rows (key-value records of group state) into frames while they wait to be appended to a shard's log.
 //!
-//! A node may crash between any two frames, so each frame ends at the end of a change, and a later row replaces an
-//! earlier one only within a frame. A change that is too large for one frame is split in row order.
+//! A node may crash between any two frames, so each frame ends at the end of a state change, and a later row replaces
+//! an earlier one only within a frame. A change that is too large for one frame is split in row order.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use meridian_storage::{MAX_STATE_ROWS, StateRow};
 
-/// The rows of a frame, by key.
+/// The state rows (key-value records) that will be written as one entry of the shard's log.
 #[derive(Debug, Default)]
 struct Frame {
     rows: BTreeMap<Bytes, Bytes>,
-    bytes: usize,
+    size_bytes: usize,
 }
 
 impl Frame {
@@ -24,18 +24,18 @@ impl Frame {
 
     fn has_capacity(&self, rows: &[StateRow], max_bytes: usize) -> bool {
         let added_bytes: usize = rows.iter().map(|row| self.added_bytes(row)).sum();
-        self.bytes + added_bytes <= max_bytes && self.rows.len() + rows.len() <= MAX_STATE_ROWS
+        self.size_bytes + added_bytes <= max_bytes && self.rows.len() + rows.len() <= MAX_STATE_ROWS
     }
 
     fn put(&mut self, row: StateRow) {
-        self.bytes += row.encoded_len();
+        self.size_bytes += row.encoded_len();
         if let Some(value) = self.rows.insert(row.key.clone(), row.value) {
-            self.bytes -= StateRow { key: row.key, value }.encoded_len();
+            self.size_bytes -= StateRow { key: row.key, value }.encoded_len();
         }
     }
 }
 
-/// Rows that are not yet in the log, grouped into frames.
+/// State rows (key-value records) that are not yet in the shard's log, grouped into frames.
 #[derive(Debug)]
 pub struct RowBacklog {
     frames: VecDeque<Frame>,
@@ -72,7 +72,7 @@ impl RowBacklog {
 
     /// Returns the total size of the pending rows.
     pub fn bytes(&self) -> usize {
-        self.frames.iter().map(|frame| frame.bytes).sum()
+        self.frames.iter().map(|frame| frame.size_bytes).sum()
     }
 
     /// Removes all pending frames and returns their rows, oldest frame first.

@@ -25,16 +25,17 @@ pub struct PartitionIncrease {
 pub struct Colocation {
     /// The last recorded partition count, or 0 if there is none.
     partition_count: u32,
-    /// Increases that the group has not committed past, oldest first.
+    /// Partition increases, oldest first, for which the group has not yet committed all earlier events.
     pending_increases: Vec<PartitionIncrease>,
-    /// The catalog may have forgotten partition counts below this one.
-    forgotten_below: u32,
-    /// Whether a task is checking if the group has committed past the oldest increase.
-    pub is_watched: bool,
+    /// The catalog keeps a limited history of a stream's partition counts, and may have dropped counts below this one.
+    history_truncated_below: u32,
+    /// Whether a background task is waiting for the group to commit all events published before the oldest partition
+    /// increase.
+    pub has_watch_task: bool,
 }
 
 impl Colocation {
-    /// Creates the state of a group that has committed past all increases up to this partition count.
+    /// Creates the state of a group that has `partition_count` partitions and no pending partition increase.
     pub(crate) fn starting_at(partition_count: u32) -> Self {
         Self { partition_count, ..Self::default() }
     }
@@ -51,7 +52,7 @@ impl Colocation {
         }
         let last_count = std::mem::replace(&mut self.partition_count, partitions);
         if previous_counts.len() >= MAX_COUNT_HISTORY {
-            self.forgotten_below = previous_counts[0];
+            self.history_truncated_below = previous_counts[0];
         }
         let new_counts = previous_counts.iter().filter(|old_count| **old_count >= last_count.max(1));
         self.pending_increases
@@ -61,7 +62,7 @@ impl Colocation {
     /// Returns the number of units (sets of partitions that must go to one member), or `None` if each partition is
     /// assigned separately.
     pub(crate) fn unit_count(&self) -> Option<u32> {
-        if self.oldest_increase()?.old_count <= self.forgotten_below {
+        if self.oldest_increase()?.old_count <= self.history_truncated_below {
             return Some(1);
         }
         Some(self.pending_increases.iter().map(|increase| increase.old_count).fold(self.partition_count, gcd))
@@ -86,8 +87,9 @@ fn gcd(a: u32, b: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// Returns the number of units before the first increase completes, and after each one.
-    fn units(counts: &[u32]) -> Vec<Option<u32>> {
+    /// Returns the number of units (sets of partitions that go to one member) initially, and after each partition
+    /// increase completes.
+    fn unit_count_history(counts: &[u32]) -> Vec<Option<u32>> {
         let (partitions, previous_counts) = counts.split_last().unwrap();
         let mut colocation = Colocation::default();
         colocation.record_increases(*partitions, previous_counts, Timestamp(1));
@@ -100,17 +102,17 @@ mod tests {
     }
 
     #[test]
-    fn units_shrink_as_increases_complete() {
-        assert_eq!(units(&[4, 8]), [Some(4), None]);
-        assert_eq!(units(&[4, 6]), [Some(2), None]);
-        assert_eq!(units(&[3, 5]), [Some(1), None]);
-        assert_eq!(units(&[3, 4, 6, 12]), [Some(1), Some(2), Some(6), None]);
+    fn colocated_sets_shrink_as_partition_increases_complete() {
+        assert_eq!(unit_count_history(&[4, 8]), [Some(4), None]);
+        assert_eq!(unit_count_history(&[4, 6]), [Some(2), None]);
+        assert_eq!(unit_count_history(&[3, 5]), [Some(1), None]);
+        assert_eq!(unit_count_history(&[3, 4, 6, 12]), [Some(1), Some(2), Some(6), None]);
     }
 
     #[test]
     fn assigns_all_partitions_together_while_count_history_may_be_truncated() {
         let even_counts: Vec<u32> = (1..=17).map(|half| half * 2).collect();
-        assert_eq!(units(&even_counts)[..2], [Some(1), Some(2)]);
-        assert_eq!(units(&even_counts[1..])[0], Some(2));
+        assert_eq!(unit_count_history(&even_counts)[..2], [Some(1), Some(2)]);
+        assert_eq!(unit_count_history(&even_counts[1..])[0], Some(2));
     }
 }

@@ -1,4 +1,4 @@
-//! Decides which rows survive when a shard's stored group state is compacted.
+//! Decides which state rows (key-value records of groups) survive when a shard's log is compacted.
 //!
 //! Rows must be added in key order. A live group retains all its rows, and rows that this release cannot parse are
 //! retained too.
@@ -12,7 +12,7 @@ use super::stored::{GroupId, KIND_GROUP, decode_group};
 
 /// Minimum number of obsolete rows for a compaction, which rewrites all retained rows.
 const MIN_OBSOLETE_ROWS: usize = 1000;
-/// A compaction also requires that at least one in this many rows is obsolete.
+/// Compaction runs only if at least `1 / OBSOLETE_SHARE_DIVISOR` of the stored state rows are obsolete.
 const OBSOLETE_SHARE_DIVISOR: usize = 3;
 
 /// The live groups, tombstones and row counts found by a scan of all rows.
@@ -44,12 +44,13 @@ impl CompactionPlan {
         self.deleted_groups.iter().cloned().collect()
     }
 
-    /// Marks a deleted group's tombstone as obsolete. Call it once no other region's log has rows of the group.
+    /// Lets compaction remove a deleted group's tombstone. Call this only when no other region's log still stores the
+    /// group.
     pub fn drop_tombstone(&mut self, id: &GroupId) {
         self.retained_rows -= usize::from(self.deleted_groups.remove(id));
     }
 
-    /// Whether enough rows are obsolete to justify rewriting the rest.
+    /// Whether enough state rows are obsolete to justify rewriting all the live ones.
     pub fn should_compact(&self) -> bool {
         let obsolete_rows = self.total_rows - self.retained_rows;
         obsolete_rows >= MIN_OBSOLETE_ROWS && obsolete_rows * OBSOLETE_SHARE_DIVISOR >= self.total_rows
@@ -103,12 +104,17 @@ mod tests {
                 .map(|(n, s)| id(n, s));
         let unknown_kind = StateRow { key: vec![200, 1].into(), value: vec![1].into() };
         let mut retained = [group_rows(&live), vec![tombstone(&tombstoned, 1, true), unknown_kind]].concat();
-        let positions = |id: &GroupId| group_rows(id).remove(1);
-        let key = [&live.positions_prefix()[..], &[0, 0, 0, 1]].concat();
-        let empty_row = StateRow { key: key.into(), value: Default::default() };
+        let positions_row_of = |id: &GroupId| group_rows(id).remove(1);
+        let positions_key = [&live.positions_prefix()[..], &[0, 0, 0, 1]].concat();
+        let empty_row = StateRow { key: positions_key.into(), value: Default::default() };
         let obsolete_rows = [
             group_rows(&orphaned),
-            vec![positions(&tombstoned), tombstone(&purged, 1, true), positions(&purged), empty_row],
+            vec![
+                positions_row_of(&tombstoned),
+                tombstone(&purged, 1, true),
+                positions_row_of(&purged),
+                empty_row,
+            ],
             vec![tombstone(&id("e", DELETED_STREAM), 1, false), StateRow::purge_marker(Seq(7))],
         ]
         .concat();

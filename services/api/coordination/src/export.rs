@@ -6,7 +6,7 @@ use meridian_wire::{Message as _, v1};
 
 use crate::stored::GroupId;
 
-/// Events per row of settled events: see `StoredSettled`.
+/// Number of events covered by one stored bitmap of settled (finished) events. See `StoredSettled`.
 const EVENTS_PER_SETTLED_ROW: u64 = 4096;
 
 fn offset_range(lane: Lane, first: u64, next: u64) -> v1::OffsetRange {
@@ -19,8 +19,8 @@ pub fn skipped_at_start(group: &v1::StoredGroup) -> Vec<v1::OffsetRange> {
     start.lanes().map(|(lane, next)| offset_range(lane, 0, next.0)).collect()
 }
 
-/// Adds the offset ranges that a consumer group has handled to `state`, given all its position rows. A committed offset
-/// overrides the group's start position even if it is lower.
+/// Adds to `state` the offset ranges that a consumer group has handled. `rows` are the stored records of its committed
+/// offsets. A committed offset overrides the group's start position, even if the offset is lower.
 pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::StoredGroup, rows: &[StateRow]) {
     let mut cursor = Cursor::from_bytes(&group.start).unwrap_or_else(|_| Cursor::start(id.stream));
     for row in rows {
@@ -37,8 +37,8 @@ pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::Store
     state.handled.extend(cursor.lanes().map(|(lane, next)| offset_range(lane, 0, next.0)));
 }
 
-/// Adds the events that one row of a queue marks as settled or lost. Returns `None` if the row was written under
-/// another `term` (ownership generation) of the group.
+/// Adds to `state` the settled (finished) and lost events in one stored record of a queue. Returns `None` if the record
+/// was written under another `term` (ownership generation) of the group.
 pub fn add_settled(state: &mut v1::GroupState, id: &GroupId, term: u64, row: &StateRow) -> Option<()> {
     let stored = v1::StoredSettled::decode(&row.value[..]).ok().filter(|row| row.term == term)?;
     let (partition, rest) = row.key.strip_prefix(&id.settled_prefix()[..])?.split_first_chunk::<4>()?;
@@ -91,9 +91,9 @@ mod tests {
         };
         let completed_ranges = [(lane, 0..5), (lane, 6..9), (lane, 9_000_000..9_000_004)];
         for _ in 0..2 {
-            let repeated =
+            let unsettleable_count =
                 queue.restore(&completed_ranges, &[job(5, State::Leased), job(7, State::Dying)], now);
-            assert_eq!(repeated, 4);
+            assert_eq!(unsettleable_count, 4);
         }
         let rows = queue.take_rows(&id);
         let find_row = |prefix: Vec<u8>| rows.iter().find(|row| row.key.starts_with(&prefix)).unwrap();

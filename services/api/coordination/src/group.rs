@@ -15,7 +15,7 @@ use super::queue_settings::Settings;
 
 /// Time that a member has to finish its work on a revoked partition.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Time that a region which has stopped serving a group may need to notify its members.
+/// After a region stops serving a global group, the time that it may need to notify the group's members.
 const STOP_GRACE_MS: u64 = 1000;
 
 /// The current monotonic and wall-clock time. Sessions are measured with the monotonic clock.
@@ -73,7 +73,7 @@ pub struct HeartbeatOutcome {
     /// Whether the group changed. The change must be written to the log before any member is notified.
     pub changed: bool,
     /// Whether the member is new to the group, in which case the partitions that it claims are meaningless.
-    pub joined: bool,
+    pub is_new_member: bool,
 }
 
 /// Error for a member that was replaced by another process with the same instance id.
@@ -134,7 +134,7 @@ pub struct Positions {
     pub next_offsets: BTreeMap<Origin, Offset>,
     pub committed_at: Timestamp,
     /// Opaque metadata that members commit with the positions.
-    pub notes: BTreeMap<Origin, String>,
+    pub offset_metadata: BTreeMap<Origin, String>,
 }
 
 /// A member's request to commit positions.
@@ -143,9 +143,9 @@ pub struct Commit<'a> {
     /// The member's partitions, each with the epoch in which it was assigned.
     pub owned_epochs: &'a [(Partition, u64)],
     pub cursor: &'a Cursor,
-    /// Opaque metadata (a note) to store with each lane's position. A lane of `cursor` without an entry loses its
-    /// previous note.
-    pub notes: &'a BTreeMap<Lane, String>,
+    /// Opaque metadata to store with each lane's committed offset, as in Kafka. If a lane is in `cursor` but not in
+    /// this map, its previous metadata is cleared.
+    pub offset_metadata: &'a BTreeMap<Lane, String>,
     /// Whether positions may decrease. If not, a lower position is ignored, because commits can arrive out of order.
     pub allow_rewind: bool,
 }
@@ -157,7 +157,7 @@ pub struct CommittedPosition<'a> {
     pub next_offset: Offset,
     /// Time of the last commit to any lane of the partition.
     pub committed_at: Timestamp,
-    pub note: &'a str,
+    pub offset_metadata: &'a str,
 }
 
 /// A partition in a member's assignment.
@@ -167,7 +167,7 @@ pub struct AssignedPartition {
     pub epoch: u64,
     pub is_revoked: bool,
     pub redelivered_before: Hlc,
-    /// Another region that may also have served the group, so that any event from that region may be a redelivery.
+    /// Another region that may also have served the group. Any event published in that region may be a redelivery.
     pub redelivered_region: Option<RegionId>,
 }
 
@@ -175,7 +175,8 @@ pub struct AssignedPartition {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     pub term: u64,
-    /// Lower bound of [`Group::effective_term`], set when a regional group becomes global.
+    /// Lower bound of [`Group::effective_term`], the ownership generation that decides which region's copy of the group
+    /// is newest. Set when a regional group becomes global.
     pub min_term: u64,
     pub is_global: bool,
     /// Whether requests to delete the group or its stream are rejected.
@@ -188,9 +189,10 @@ pub struct Group {
     /// Assignment state, indexed by partition.
     pub ownership: Vec<Ownership>,
     pub positions: BTreeMap<Partition, Positions>,
-    /// Total size of the metadata (notes) committed with the positions.
-    pub note_bytes: usize,
-    /// The region from which this region took the group over, until it confirms that it has stopped serving the group.
+    /// Total size of the metadata stored with the committed offsets.
+    pub offset_metadata_bytes: usize,
+    /// The region that served the group before this region took over. Cleared when that region confirms that it has
+    /// stopped.
     pub previous_region: Option<RegionId>,
     /// Other regions that may also be serving the group, because they are unreachable or consider it active elsewhere.
     /// Not stored, because each coordinator queries the regions again.
@@ -205,7 +207,7 @@ impl Group {
     /// Creates a group without members.
     pub fn new(term: u64, is_global: bool, created_at: Timestamp, start: Cursor) -> Self {
         let (members, ownership, positions) = Default::default();
-        let (note_bytes, previous_region, rival_regions, queue) = Default::default();
+        let (offset_metadata_bytes, previous_region, rival_regions, queue) = Default::default();
         Self {
             term,
             min_term: 0,
@@ -217,7 +219,7 @@ impl Group {
             members,
             ownership,
             positions,
-            note_bytes,
+            offset_metadata_bytes,
             previous_region,
             rival_regions,
             queue,
@@ -257,8 +259,9 @@ impl Group {
     /// Records the stream's partition increases. Call it before passing a higher partition count to other methods.
     pub fn record_partition_increase(&mut self, partitions: u32, previous_counts: &[u32], now: Timestamp) {
         if self.colocation.oldest_count() == 0 && !self.members.is_empty() {
-            // Either this is the stream's first increase, or the group was stored by release 0.2.0, which spread all
-            // partitions at once.
+            // The group has members but no recorded partition count. Either this is the stream's first partition
+            // increase, or the group was stored by release 0.2.0, which assigned new partitions to any member
+            // immediately.
             self.colocation = Colocation::starting_at(self.ownership.len() as u32);
         }
         self.colocation.record_increases(partitions, previous_counts, now);
@@ -278,11 +281,11 @@ impl Group {
             self.remove_member(&member, None);
             return Ok(HeartbeatOutcome {
                 changed: self.rebalance(partitions, now, old_generation),
-                joined: false,
+                is_new_member: false,
             });
         }
-        let joined = !self.members.contains_key(&member);
-        if joined {
+        let is_new_member = !self.members.contains_key(&member);
+        if is_new_member {
             let has_same_instance =
                 |(_, entry): &(&Arc<str>, &Member)| !instance.is_empty() && entry.instance == instance;
             let owner = self.members.iter().find(has_same_instance).map(|(id, _)| id.clone());
@@ -298,8 +301,8 @@ impl Group {
             self.members.get(&member).map_or(self.generation, |entry| entry.changed_generation);
         let entry =
             Member { instance, host, session_timeout, last_heartbeat: now.instant, changed_generation };
-        let previous = self.members.insert(member.clone(), entry);
-        if previous.is_none_or(|old_generation| old_generation.session_timeout != session_timeout) {
+        let previous_member = self.members.insert(member.clone(), entry);
+        if previous_member.is_none_or(|old_generation| old_generation.session_timeout != session_timeout) {
             self.generation = old_generation + 1;
         }
         // Only an up-to-date heartbeat releases partitions, because a delayed one omits partitions that the member has
@@ -312,7 +315,7 @@ impl Group {
                 ownership.owner = None;
             }
         }
-        Ok(HeartbeatOutcome { changed: self.rebalance(partitions, now, old_generation), joined })
+        Ok(HeartbeatOutcome { changed: self.rebalance(partitions, now, old_generation), is_new_member })
     }
 
     /// Starts a new generation and rebalances, as after a coordinator change.
@@ -334,8 +337,9 @@ impl Group {
             self.remove_member(&member, Some(log_time));
         }
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
-            let is_overdue = |since: Instant| now.instant.saturating_duration_since(since) >= REVOKE_TIMEOUT;
-            if !ownership.revoked_at.is_some_and(is_overdue) {
+            let is_revoke_overdue =
+                |since: Instant| now.instant.saturating_duration_since(since) >= REVOKE_TIMEOUT;
+            if !ownership.revoked_at.is_some_and(is_revoke_overdue) {
                 continue;
             }
             self.generation = old_generation + 1;
@@ -368,21 +372,21 @@ impl Group {
         let is_denied = votes.values().any(|vote| *vote == RegionVote::Denies);
         let rival_regions = votes.iter().filter(|(_, vote)| is_denied || **vote == RegionVote::Unreachable);
         let rival_regions: BTreeSet<RegionId> = rival_regions.map(|(region, _)| *region).collect();
-        let has_stopped = self
+        let previous_region_stopped = self
             .previous_region
             .is_some_and(|previous_region| votes.get(&previous_region) == Some(&RegionVote::Agrees));
-        if rival_regions == self.rival_regions && !has_stopped {
+        if rival_regions == self.rival_regions && !previous_region_stopped {
             return false;
         }
         let stop_deadline = Hlc::at(Timestamp(log_time.now.time.0 + STOP_GRACE_MS));
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
             let hlc_bound = log_time.hlc_bound(partition);
-            if has_stopped {
+            if previous_region_stopped {
                 ownership.redelivered_before = hlc_bound.max(stop_deadline);
             }
             ownership.contested_before = if rival_regions.is_empty() { Hlc::ZERO } else { hlc_bound };
         }
-        self.previous_region = self.previous_region.filter(|_| !has_stopped);
+        self.previous_region = self.previous_region.filter(|_| !previous_region_stopped);
         self.rival_regions = rival_regions;
         self.generation += 1;
         self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
@@ -395,7 +399,7 @@ impl Group {
         self.generation += 1;
         self.start = start;
         self.positions.clear();
-        self.note_bytes = 0;
+        self.offset_metadata_bytes = 0;
         self.colocation = Colocation::default();
         self.ownership.iter_mut().for_each(|ownership| ownership.redelivered_before = Hlc::ZERO);
     }
@@ -447,15 +451,15 @@ impl Group {
                 Some(_) => next,
                 None => next.max(self.start.next(origin, partition)),
             };
-            let note = commit.notes.get(&lane).filter(|note| !note.is_empty());
-            if current_offset != Some(next) || positions.notes.get(&origin) != note {
+            let note = commit.offset_metadata.get(&lane).filter(|note| !note.is_empty());
+            if current_offset != Some(next) || positions.offset_metadata.get(&origin) != note {
                 positions.next_offsets.insert(origin, next);
-                let old_note = match note {
-                    Some(note) => positions.notes.insert(origin, note.clone()),
-                    None => positions.notes.remove(&origin),
+                let old_metadata = match note {
+                    Some(note) => positions.offset_metadata.insert(origin, note.clone()),
+                    None => positions.offset_metadata.remove(&origin),
                 };
-                self.note_bytes += note.map_or(0, String::len);
-                self.note_bytes -= old_note.map_or(0, |old_note| old_note.len());
+                self.offset_metadata_bytes += note.map_or(0, String::len);
+                self.offset_metadata_bytes -= old_metadata.map_or(0, |old_metadata| old_metadata.len());
                 changed_partitions.insert(partition);
             }
         }
@@ -470,7 +474,7 @@ impl Group {
                 lane: Lane { stream, partition, origin },
                 next_offset,
                 committed_at: positions.committed_at,
-                note: positions.notes.get(&origin).map_or("", String::as_str),
+                offset_metadata: positions.offset_metadata.get(&origin).map_or("", String::as_str),
             })
         })
     }
@@ -479,9 +483,9 @@ impl Group {
     pub fn assignment(&self, member: &str) -> Vec<AssignedPartition> {
         let other_regions: BTreeSet<RegionId> =
             self.rival_regions.iter().copied().chain(self.previous_region).collect();
-        // An assignment can name only one other region that may serve the group. With several, mark all events as
-        // possibly redelivered.
-        let (min_bound, redelivered_region) = if other_regions.len() > 1 {
+        // An assignment has room to name only one other region that may be serving the group. If there are several
+        // such regions, mark all events as possibly redelivered instead.
+        let (min_redelivery_hlc, redelivered_region) = if other_regions.len() > 1 {
             (Hlc(u64::MAX), None)
         } else {
             (Hlc::ZERO, other_regions.first().copied())
@@ -496,7 +500,7 @@ impl Group {
                 redelivered_before: ownership
                     .redelivered_before
                     .max(ownership.contested_before)
-                    .max(min_bound),
+                    .max(min_redelivery_hlc),
                 redelivered_region,
             })
             .collect()
@@ -572,34 +576,37 @@ impl Group {
         }
         let unit_count =
             self.colocation.unit_count().map_or(usize::MAX, |units| units as usize).min(self.ownership.len());
-        let units: Vec<UnitState> = (0..unit_count)
-            .map(|first_partition| UnitState::compute(&self.ownership, first_partition, unit_count, now))
+        let units: Vec<PartitionSetState> = (0..unit_count)
+            .map(|first_partition| {
+                PartitionSetState::compute(&self.ownership, first_partition, unit_count, now)
+            })
             .collect();
-        let can_move = |(ownership, unit): (&Ownership, &UnitState)| {
-            ownership.owner.is_none() && *unit != UnitState::Draining
+        let can_move = |(ownership, unit): (&Ownership, &PartitionSetState)| {
+            ownership.owner.is_none() && *unit != PartitionSetState::Draining
         };
         if is_unchanged && !self.ownership.iter().zip(units.iter().cycle()).any(can_move) {
             return false;
         }
         self.generation = self.generation.max(old_generation + 1);
         if has_new_partitions {
-            // Notify every member, because its subscription pauses until its assignment has the new partition count.
+            // Send every member a new assignment, because a member's subscription pauses until its assignment has the
+            // new partition count.
             self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
         }
         let member_ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
         let index_of = |id: &Arc<str>| member_ids.binary_search(id).ok();
         let current_owners: Vec<Option<usize>> =
             units.iter().map(|unit| unit.owner().and_then(index_of)).collect();
-        let plan = assign(&current_owners, member_ids.len()).into_iter().zip(&units).cycle();
-        for (ownership, (target, unit)) in self.ownership.iter_mut().zip(plan) {
+        let unit_targets = assign(&current_owners, member_ids.len()).into_iter().zip(&units).cycle();
+        for (ownership, (target, unit)) in self.ownership.iter_mut().zip(unit_targets) {
             let target_member = target
-                .filter(|_| *unit != UnitState::Draining)
+                .filter(|_| *unit != PartitionSetState::Draining)
                 .and_then(|index| member_ids.get(index))
                 .cloned();
             let previous = (ownership.owner.clone(), ownership.revoked_at.is_some());
             if ownership.owner.is_none()
                 && target_member.is_some()
-                && (*unit == UnitState::Free || unit.owner() == target_member.as_ref())
+                && (*unit == PartitionSetState::Free || unit.owner() == target_member.as_ref())
             {
                 (ownership.owner, ownership.revoke_cancelled_at) = (target_member.clone(), None);
                 ownership.epoch += 1;
@@ -622,16 +629,16 @@ impl Group {
 
 /// The state of a unit: a set of partitions that may share event keys, so that one member must read all of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum UnitState {
+enum PartitionSetState {
     Free,
-    /// One member owns all partitions of the unit, except perhaps newly added ones.
+    /// One member owns all partitions of this set, except perhaps newly added ones.
     Owned(Arc<str>),
-    /// The unit is split between members, or its owner may have stopped reading part of it. All its partitions must be
-    /// released before any is reassigned.
+    /// The set of partitions is split between members, or its owner may have stopped reading some of them. All of them
+    /// must be released before any is reassigned.
     Draining,
 }
 
-impl UnitState {
+impl PartitionSetState {
     /// Returns the state of the partitions that are congruent to `first_partition` modulo `units`.
     fn compute(ownership: &[Ownership], first_partition: usize, units: usize, now: Now) -> Self {
         let mut partitions = ownership.iter().skip(first_partition).step_by(units);

@@ -55,13 +55,13 @@ impl Fixture {
 
     /// Sends a heartbeat that releases all revoked partitions, and returns the member's partitions.
     fn heartbeat_and_release(&mut self, member: &str) -> Vec<u32> {
-        let retained = self
+        let unrevoked_partitions = self
             .group
             .assignment(member)
             .into_iter()
             .filter(|assigned| !assigned.is_revoked)
             .map(|assigned| assigned.partition);
-        let partitions_held = retained.collect();
+        let partitions_held = unrevoked_partitions.collect();
         self.send_heartbeat(Heartbeat { partitions_held, ..self.heartbeat(member) }).unwrap()
     }
 
@@ -111,10 +111,11 @@ impl Fixture {
         self.group.on_region_votes(&by_region, LogTime { now, last_hlc: &|_| last_hlc })
     }
 
-    /// Returns the redelivery bound and region of the member's first partition.
+    /// For the member's first partition, returns the HLC before which events may be redeliveries, and the other region
+    /// that may have handled them.
     fn redelivery_bounds(&self, member: &str) -> (Hlc, Option<RegionId>) {
-        let assigned = self.group.assignment(member)[0];
-        (assigned.redelivered_before, assigned.redelivered_region)
+        let first_partition = self.group.assignment(member)[0];
+        (first_partition.redelivered_before, first_partition.redelivered_region)
     }
 
     fn commit(&mut self, member: &str, partition: u32, next: u64) -> bool {
@@ -139,15 +140,19 @@ impl Fixture {
         let mut cursor = Cursor::start(STREAM);
         cursor.set(origin, partition, Offset(next));
         let notes = [(Lane { stream: STREAM, partition, origin }, note.to_owned())].into();
-        let commit =
-            Commit { owned_epochs: &[(partition, epoch)], cursor: &cursor, notes: &notes, allow_rewind };
+        let commit = Commit {
+            owned_epochs: &[(partition, epoch)],
+            cursor: &cursor,
+            offset_metadata: &notes,
+            allow_rewind,
+        };
         self.group.commit(member, commit, self.partitions, Timestamp(5)).0.is_empty()
     }
 
     /// Returns the partition, offset and note of each committed position.
     fn committed_positions(&self) -> Vec<(u32, u64, &str)> {
         let lanes = self.group.committed_lanes();
-        lanes.map(|lane| (lane.lane.partition.0, lane.next_offset.0, lane.note)).collect()
+        lanes.map(|lane| (lane.lane.partition.0, lane.next_offset.0, lane.offset_metadata)).collect()
     }
 }
 
@@ -262,8 +267,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
-    fn preserves_key_order_across_partition_increases(first in 1..7_u32, steps in increase_steps()) {
-        let (mut fixture, mut previous_counts, names) = (Fixture::new(first), Vec::new(), ["a", "b", "c"]);
+    fn preserves_key_order_across_partition_increases(initial_partitions in 1..7_u32, steps in increase_steps()) {
+        let (mut fixture, mut previous_counts, names) = (Fixture::new(initial_partitions), Vec::new(), ["a", "b", "c"]);
         let mut views: [MemberView; 3] = Default::default();
         // For each unhandled event, oldest first: its key hash and the partition count when it was published.
         let mut backlog: Vec<(u32, u32)> = Vec::new();
@@ -292,8 +297,8 @@ proptest! {
                 // last partition increase.
                 IncreaseStep::Handle(member) => {
                     let view = &views[member];
-                    let next = backlog.iter().position(|(hash, count)| view.active_partitions.contains(&Partition(hash % count)));
-                    if let Some(at) = next.filter(|_| view.stream_partitions == fixture.partitions) {
+                    let next_event_index = backlog.iter().position(|(hash, count)| view.active_partitions.contains(&Partition(hash % count)));
+                    if let Some(at) = next_event_index.filter(|_| view.stream_partitions == fixture.partitions) {
                         let (hash, _) = backlog.remove(at);
                         prop_assert!(backlog[..at].iter().all(|(earlier, _)| *earlier != hash), "key {hash}");
                     }
@@ -308,8 +313,8 @@ proptest! {
                     fixture.fail_over(&previous_counts);
                 }
                 IncreaseStep::CheckIncrease => {
-                    let is_past = |from| backlog.iter().all(|(_, count)| *count > from);
-                    if fixture.group.colocation.oldest_increase().is_some_and(|increase| is_past(increase.old_count)) {
+                    let has_handled_older_events = |from| backlog.iter().all(|(_, count)| *count > from);
+                    if fixture.group.colocation.oldest_increase().is_some_and(|increase| has_handled_older_events(increase.old_count)) {
                         fixture.complete_increase();
                     }
                 }
@@ -320,8 +325,8 @@ proptest! {
         while fixture.group.colocation.oldest_increase().is_some() {
             fixture.complete_increase();
         }
-        let shares = fixture.rebalance_until_stable(names).map(|entry| entry.len());
-        prop_assert!(shares.iter().max().unwrap() - shares.iter().min().unwrap() <= 1);
+        let partition_counts = fixture.rebalance_until_stable(names).map(|entry| entry.len());
+        prop_assert!(partition_counts.iter().max().unwrap() - partition_counts.iter().min().unwrap() <= 1);
     }
 }
 
@@ -399,7 +404,7 @@ fn rewinds_on_request_and_stores_latest_note() {
         "that it is at the start was committed"
     );
     assert!(fixture.commit_as("a", (0, 1), 0));
-    assert_eq!((fixture.committed_positions()[0], fixture.group.note_bytes), ((0, 0, ""), 0));
+    assert_eq!((fixture.committed_positions()[0], fixture.group.offset_metadata_bytes), ((0, 0, ""), 0));
 }
 
 #[test]
@@ -622,8 +627,8 @@ proptest! {
         for _ in 0..3 {
             (0..5).for_each(|member| drop(fixture.heartbeat_and_release(&format!("m{member}"))));
         }
-        let shares: Vec<usize> = (0..5).map(|member| fixture.partitions_of(&format!("m{member}")).len()).collect();
-        prop_assert_eq!(shares.iter().sum::<usize>(), fixture.partitions as usize);
-        prop_assert!(shares.iter().max().unwrap() - shares.iter().min().unwrap() <= 1);
+        let partition_counts: Vec<usize> = (0..5).map(|member| fixture.partitions_of(&format!("m{member}")).len()).collect();
+        prop_assert_eq!(partition_counts.iter().sum::<usize>(), fixture.partitions as usize);
+        prop_assert!(partition_counts.iter().max().unwrap() - partition_counts.iter().min().unwrap() <= 1);
     }
 }

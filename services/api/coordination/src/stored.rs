@@ -70,8 +70,9 @@ impl GroupId {
 
     /// Parses a key that [`GroupId::group_key`] returned.
     pub fn from_group_key(key: &[u8]) -> Option<Self> {
-        let is_exact = |id: &Self| key.len() == id.group_key().len();
-        Self::parse_row_key(key).and_then(|(kind, id)| (kind == KIND_GROUP && is_exact(&id)).then_some(id))
+        let has_no_suffix = |id: &Self| key.len() == id.group_key().len();
+        Self::parse_row_key(key)
+            .and_then(|(kind, id)| (kind == KIND_GROUP && has_no_suffix(&id)).then_some(id))
     }
 
     /// Returns a row's kind and group, or `None` if this release does not know the key as a group's.
@@ -128,10 +129,14 @@ impl Group {
             session_timeout_ms: u64::try_from(member.session_timeout.as_millis()).unwrap_or(u64::MAX),
         };
         let member_ids: Vec<&std::sync::Arc<str>> = self.members.keys().collect();
-        let index = |owner: &std::sync::Arc<str>| member_ids.binary_search(&owner).ok();
+        let member_index = |owner: &std::sync::Arc<str>| member_ids.binary_search(&owner).ok();
         let owner = |ownership: &Ownership| v1::StoredOwner {
             epoch: ownership.epoch,
-            member: ownership.owner.as_ref().and_then(index).map_or(0, |index| index as u32 + 1),
+            member: ownership
+                .owner
+                .as_ref()
+                .and_then(member_index)
+                .map_or(0, |member_index| member_index as u32 + 1),
             repeated_before_hlc: ownership.redelivered_before.0,
         };
         let stored = v1::StoredGroup {
@@ -158,7 +163,7 @@ impl Group {
         let lane = |(origin, next): (&Origin, &Offset)| v1::StoredPosition {
             origin: Some((*origin).into()),
             next: next.0,
-            note: positions.notes.get(origin).cloned().unwrap_or_default(),
+            note: positions.offset_metadata.get(origin).cloned().unwrap_or_default(),
         };
         let stored = v1::StoredPositions {
             term: self.term,
@@ -214,8 +219,8 @@ impl Group {
                 let Ok(origin) = meridian_wire::parse_origin(origin.as_ref()) else { continue };
                 positions.next_offsets.insert(origin, Offset(next));
                 if !note.is_empty() {
-                    group.note_bytes += note.len();
-                    positions.notes.insert(origin, note);
+                    group.offset_metadata_bytes += note.len();
+                    positions.offset_metadata.insert(origin, note);
                 }
             }
             group.positions.insert(partition, positions);
@@ -266,19 +271,27 @@ mod tests {
             .map(|assigned| (assigned.partition, assigned.epoch))
             .collect();
         let lane = cursor.lanes().next().unwrap().0;
-        let notes = [(lane, "here".to_owned())].into();
-        let commit =
-            Commit { owned_epochs: &owned_epochs, cursor: &cursor, notes: &notes, allow_rewind: false };
+        let offset_metadata = [(lane, "here".to_owned())].into();
+        let commit = Commit {
+            owned_epochs: &owned_epochs,
+            cursor: &cursor,
+            offset_metadata: &offset_metadata,
+            allow_rewind: false,
+        };
         group.commit("a", commit, 3, Timestamp(60));
         let stored = decode_group(&group.row(&id).value).unwrap();
         let positions: Vec<StateRow> =
             (0..3).filter_map(|index| group.positions_row(&id, Partition(index))).collect();
         assert_eq!(positions.len(), 1);
         let restored = Group::from_rows(&stored, &positions, now.instant).unwrap();
-        let committed =
-            CommittedPosition { lane, next_offset: Offset(77), committed_at: Timestamp(60), note: "here" };
+        let committed = CommittedPosition {
+            lane,
+            next_offset: Offset(77),
+            committed_at: Timestamp(60),
+            offset_metadata: "here",
+        };
         assert_eq!(restored.committed_lanes().collect::<Vec<_>>(), [committed]);
-        assert_eq!((restored.note_bytes, group.note_bytes), (4, 4));
+        assert_eq!((restored.offset_metadata_bytes, group.offset_metadata_bytes), (4, 4));
         assert_eq!((restored.cursor(|_| true), restored.last_commit_time()), (cursor, Timestamp(60)));
         let assigned = |group: &Group| {
             ["a", "b"].map(|member| {
@@ -312,7 +325,7 @@ mod tests {
         assert_eq!(GroupId::from_group_key(&id.positions_prefix()), None);
         assert_eq!(GroupId::from_group_key(&key[..9]), None);
         assert_eq!(GroupId::from_group_key(&[&key[..], &[0]].concat()), None);
-        let jobs = [&id.jobs_prefix()[..], &[0, 7]].concat();
-        assert_eq!(GroupId::parse_row_key(&jobs), Some((KIND_JOBS, id)));
+        let jobs_key = [&id.jobs_prefix()[..], &[0, 7]].concat();
+        assert_eq!(GroupId::parse_row_key(&jobs_key), Some((KIND_JOBS, id)));
     }
 }

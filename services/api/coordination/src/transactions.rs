@@ -21,8 +21,8 @@ use crate::group::Now;
 use crate::stored::row;
 
 /// Key prefix of all transaction rows.
-pub const KEY_PREFIX: [u8; 1] = [5];
-/// A tenant's transactions use the coordinator that a group of this name would have.
+pub const TRANSACTION_KEY_PREFIX: [u8; 1] = [5];
+/// The group name that is used to locate a tenant's transaction coordinator.
 pub const COORDINATOR_GROUP: &str = "transactions";
 /// Maximum length of a transactional id.
 pub const MAX_TRANSACTIONAL_ID_BYTES: usize = 512;
@@ -88,7 +88,7 @@ impl Transactions {
     pub fn restore(&mut self, row: &StateRow, now: Now) {
         let tenant = row
             .key
-            .get(KEY_PREFIX.len()..)
+            .get(TRANSACTION_KEY_PREFIX.len()..)
             .and_then(|rest| rest.first_chunk())
             .map(|id| u32::from_be_bytes(*id));
         let stored =
@@ -169,14 +169,14 @@ impl Transactions {
             if !is_authorized(request, &existing) {
                 return Err(Refusal::NotOwner);
             }
-            let is_previous = request.producer.is_some() && request.producer == existing.before;
-            if request.producer.is_some() && request.producer != existing.producer && !is_previous {
+            let is_previous_producer = request.producer.is_some() && request.producer == existing.before;
+            if request.producer.is_some() && request.producer != existing.producer && !is_previous_producer {
                 return Err(Refusal::Fenced);
             }
             let current_producer = existing.producer.unwrap_or_default();
             match existing.state() {
                 // The producer missed the response and is retrying.
-                _ if is_previous && !existing.fences => return Ok(current_producer),
+                _ if is_previous_producer && !existing.fences => return Ok(current_producer),
                 State::Open => {
                     self.fence(key, existing, request.producer, FenceCause::Replaced, now);
                     return Err(Refusal::Ending);
@@ -184,14 +184,16 @@ impl Transactions {
                 State::Committing | State::Aborting => return Err(Refusal::Ending),
                 State::Unspecified | State::Committed | State::Aborted => {}
             }
-            // Reuse the producer id only while one more epoch remains for a forced abort.
+            // Keep the producer id and bump its epoch only if a further epoch remains, which a forced abort would
+            // need.
             if current_producer.epoch + 1 < i32::from(i16::MAX) {
                 next_producer = TransactionProducer { epoch: current_producer.epoch + 1, ..current_producer };
             }
         } else {
             self.evict_if_full(key.0, &request.principal);
         }
-        // An administrator who terminates another principal's transaction releases the id, and does not lock its producer out.
+        // If an administrator terminates another principal's transaction, leave the transactional id without an owner,
+        // so that the original producer is not locked out.
         let releases_ownership = existing
             .as_ref()
             .is_some_and(|existing| !existing.owner.is_empty() && existing.owner != request.principal);
@@ -300,8 +302,9 @@ impl Transactions {
         self.update(key, stored, now);
     }
 
-    /// Aborts a batch that arrived after its transaction's marker, and would block the lane's readers forever. Two
-    /// reports are required, because the first may date from just before the marker.
+    /// Aborts a batch that arrived after its transaction's commit or abort marker and would block the lane's readers
+    /// forever. The batch must be reported twice, because a first report may have been made just before the marker was
+    /// written.
     fn on_lingering_batch(
         &mut self,
         tenant: TenantId,
@@ -313,18 +316,18 @@ impl Transactions {
         let has_producer =
             |stored: &&StoredTransaction| stored.producer.is_some_and(|existing| existing.id == producer.id);
         let existing = self.tenant_transactions(tenant).find(has_producer).cloned();
-        let will_end = |existing: &StoredTransaction| {
+        let will_get_marker = |existing: &StoredTransaction| {
             existing.lanes.contains(&lane) || self.is_ending(&(tenant, existing.id.clone()))
         };
-        if existing.as_ref().is_some_and(will_end) {
+        if existing.as_ref().is_some_and(will_get_marker) {
             return;
         }
-        let suspect = (producer.id, lane.stream_id, lane.partition, lingering.first);
-        if !self.lingering_batches.remove(&suspect) {
+        let batch_key = (producer.id, lane.stream_id, lane.partition, lingering.first);
+        if !self.lingering_batches.remove(&batch_key) {
             if self.lingering_batches.len() >= MAX_LINGERING_BATCHES {
                 self.lingering_batches.pop_first();
             }
-            self.lingering_batches.insert(suspect);
+            self.lingering_batches.insert(batch_key);
             return;
         }
         let Some(mut stored) = existing else {
@@ -387,12 +390,12 @@ impl Transactions {
                 ..*stored
             }
         };
-        let mut bytes = 0;
-        let fits = |summary: &StoredTransaction| {
-            bytes += summary.encoded_len();
-            bytes <= MAX_LIST_BYTES
+        let mut response_bytes = 0;
+        let fits_in_response = |summary: &StoredTransaction| {
+            response_bytes += summary.encoded_len();
+            response_bytes <= MAX_LIST_BYTES
         };
-        transactions.into_iter().map(summary).take_while(fits).collect()
+        transactions.into_iter().map(summary).take_while(fits_in_response).collect()
     }
 
     /// Aborts timed-out transactions and deletes expired ids.
@@ -491,7 +494,7 @@ impl Transactions {
 }
 
 fn row_key((tenant, id): &TransactionKey) -> Vec<u8> {
-    [&KEY_PREFIX[..], &tenant.0.to_be_bytes(), id.as_bytes()].concat()
+    [&TRANSACTION_KEY_PREFIX[..], &tenant.0.to_be_bytes(), id.as_bytes()].concat()
 }
 
 fn is_authorized(request: &TransactionRequest, stored: &StoredTransaction) -> bool {

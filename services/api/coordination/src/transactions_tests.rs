@@ -106,7 +106,7 @@ impl TestCoordinator {
     }
 }
 
-const OK: Refusal = Refusal::Unspecified;
+const NO_ERROR: Refusal = Refusal::Unspecified;
 
 #[test]
 fn next_coordinator_completes_decided_transaction() {
@@ -116,10 +116,10 @@ fn next_coordinator_completes_decided_transaction() {
     for operation in
         [add_lane(1), add_lane(0), add_lane(1), add_position(0, 5), add_position(2, 1), add_position(0, 7)]
     {
-        assert_eq!(coordinator.request(producer, operation), OK);
+        assert_eq!(coordinator.request(producer, operation), NO_ERROR);
     }
     coordinator.fail_over();
-    assert_eq!(coordinator.request(producer, Ask::Commit(true)), OK);
+    assert_eq!(coordinator.request(producer, Ask::Commit(true)), NO_ERROR);
     assert_eq!(coordinator.transactions.take_decided().len(), 1);
     coordinator.fail_over();
     assert_eq!(coordinator.request(producer, Ask::Commit(false)), Refusal::WrongState);
@@ -137,13 +137,13 @@ fn next_coordinator_completes_decided_transaction() {
     );
     assert_eq!(
         (coordinator.pending_commit_lanes(), coordinator.request(producer, Ask::Commit(true))),
-        (vec![], OK),
+        (vec![], NO_ERROR),
         "it did not hear the answer"
     );
     assert_eq!(coordinator.request(producer, add_position(0, 9)), Refusal::WrongState, "these are late");
     assert_eq!(
         [coordinator.request(producer, add_lane(3)), coordinator.request(producer, Ask::Commit(false))],
-        [OK; 2]
+        [NO_ERROR; 2]
     );
     let ended_transaction = coordinator.complete_decided();
     assert_eq!(
@@ -222,11 +222,11 @@ fn enforces_owner_and_rotates_producer_before_epoch_overflow() {
     let first_producer = coordinator.init(None).unwrap();
     assert_eq!(coordinator.init_as("you", None), Err(Refusal::NotOwner));
     assert_eq!(coordinator.request_as("you", Some(first_producer), add_lane(0)).refusal(), Refusal::NotOwner);
-    let list = || Ask::List(Default::default());
+    let list_request = || Ask::List(Default::default());
     assert_eq!(
         [
-            coordinator.request_as("you", None, list()).listed.len(),
-            coordinator.request_as("root", None, list()).listed.len()
+            coordinator.request_as("you", None, list_request()).listed.len(),
+            coordinator.request_as("root", None, list_request()).listed.len()
         ],
         [0, 1]
     );
@@ -257,7 +257,7 @@ fn aborts_lingering_batch_on_second_report() {
     let unknown_producer = TransactionProducer { id: 99, epoch: 4 };
     [lingering_report(2), lingering_report(2)]
         .into_iter()
-        .for_each(|operation| assert_eq!(coordinator.request(unknown_producer, operation), OK));
+        .for_each(|operation| assert_eq!(coordinator.request(unknown_producer, operation), NO_ERROR));
     let ended_transaction = coordinator.complete_decided();
     assert_eq!(
         (ended_transaction.producer, ended_transaction.number, ended_transaction.lanes),

@@ -64,8 +64,8 @@ impl Gateway {
             catalog.wait_for_propagation(entry_count, nodes, confirm_deadline.into_std()).await;
         unconfirmed_nodes.remove(&self.local_node().node);
         if adds_lanes && !unconfirmed_nodes.is_empty() {
-            // Wait for catalog read leases to expire, because until then a node that was just cut off reports the new
-            // partitions as not found.
+            // Wait for the catalog's read leases to expire. Until then, a node behind a new network partition trusts
+            // its old catalog, and reports the added stream partitions as not found.
             tokio::time::sleep_until(confirm_deadline.min(committed_at + catalog.lease_duration())).await;
         }
         Ok((outcome, unconfirmed_nodes))
@@ -135,7 +135,7 @@ impl Gateway {
             if next_level > level.number() {
                 return Ok(());
             }
-            if let Some(node) = state.nodes().find(|node| !node.supports(level)) {
+            if let Some(node) = state.nodes().find(|node| !node.supports_level(level)) {
                 let message = format!(
                     "node {} runs a release that does not support this feature; upgrade the node",
                     node.id

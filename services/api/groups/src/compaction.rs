@@ -14,7 +14,7 @@ use tokio::time::MissedTickBehavior;
 use super::errors::{not_leader, not_persisted};
 use super::lookup::wait_applied;
 use crate::manager::GroupManager;
-use meridian_reads::state_rows::RowQuery;
+use meridian_reads::state_rows::StateRowQuery;
 
 /// Interval at which the shards that this node leads are checked for group rows to compact.
 const COMPACTION_SCAN_INTERVAL: Duration = Duration::from_secs(3600);
@@ -51,22 +51,22 @@ async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<()
         return Ok(());
     }
     let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader)?;
-    let writer = &coordinator.writer;
-    let mut after = None;
+    let writer = &coordinator.row_writer;
+    let mut after_key = None;
     loop {
         let rewrite = writer.begin_rewrite();
         rewrite.until_readable().await.map_err(not_persisted)?;
         wait_applied(&leader).await?;
-        let mut rows = read_row_page(manager, shard, after).await?;
-        after = next_page_key(&rows);
+        let mut rows = read_row_page(manager, shard, after_key).await?;
+        after_key = next_page_key(&rows);
         rows.retain(|row| compaction_plan.retains(row));
-        writer.until_committed(rewrite.enqueue(rows)).await.map_err(not_persisted)?;
-        if after.is_none() {
+        writer.wait_committed(rewrite.enqueue(rows)).await.map_err(not_persisted)?;
+        if after_key.is_none() {
             break;
         }
     }
-    let ticket = writer.enqueue(vec![StateRow::purge_marker(cutoff_seq)]);
-    writer.until_committed(ticket).await.map_err(not_persisted)?;
+    let write_ticket = writer.enqueue(vec![StateRow::purge_marker(cutoff_seq)]);
+    writer.wait_committed(write_ticket).await.map_err(not_persisted)?;
     tracing::info!(%shard, "removed the stored state of deleted groups from the log");
     Ok(())
 }
@@ -97,7 +97,7 @@ async fn read_row_page(
     shard: ShardId,
     after_key: Option<Vec<u8>>,
 ) -> Result<Vec<StateRow>, ApiError> {
-    let query = RowQuery { key_prefix: Vec::new(), after_key, max_rows_per_shard: ROWS_PER_PAGE };
+    let query = StateRowQuery { key_prefix: Vec::new(), after_key, max_rows_per_shard: ROWS_PER_PAGE };
     let rows = manager.reads().read_local_rows(vec![shard], query).await?;
     Ok(rows.into_iter().flat_map(|(_, rows)| rows).collect())
 }

@@ -94,7 +94,7 @@ impl GroupManager {
         let is_leaving =
             matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.leaves);
         let is_read_only = matches!(request.ask, Some(Ask::Get(_) | Ask::QueuedEvent(_)));
-        if coordinator.writer.is_backlogged() && !is_known_member && !is_read_only {
+        if coordinator.row_writer.is_backlogged() && !is_known_member && !is_read_only {
             return Err(not_persisted(CommitError::TimedOut));
         }
         if let Some(Ask::Transaction(call)) = &request.ask {
@@ -215,7 +215,7 @@ impl GroupCall<'_> {
         };
         let (term, region) = (group_record.term(), group_record.shard.origin.region);
         if region != local_region {
-            let active_region = if group_record.stored.deleted {
+            let active_region = if group_record.stored_group.deleted {
                 ActiveRegion::Local
             } else {
                 ActiveRegion::Remote(region, Instant::now())
@@ -223,7 +223,7 @@ impl GroupCall<'_> {
             return Ok(Mutex::new(GroupState::new(None, term, active_region)));
         }
         let mut region_votes = BTreeMap::new();
-        if group_record.stored.scope == i32::from(v1::GroupScope::Global) {
+        if group_record.stored_group.scope == i32::from(v1::GroupScope::Global) {
             let statuses = manager.query_group_statuses(&self.id, false).await;
             // Another region may have taken the group over while this one was down.
             if let Some((other_region, _)) = failover::find_active_region(&statuses, v1::GroupScope::Global) {
@@ -236,8 +236,8 @@ impl GroupCall<'_> {
             region_votes = failover::region_votes(&statuses, &manager.local_node().region.to_string());
         }
         let positions = manager.scan_prefix(self.id.positions_prefix(), group_record.shard).await?;
-        let group = Group::from_rows(&group_record.stored, &positions, Instant::now());
-        if group.is_none() && !group_record.stored.deleted {
+        let group = Group::from_rows(&group_record.stored_group, &positions, Instant::now());
+        if group.is_none() && !group_record.stored_group.deleted {
             let message = "cannot load the group: this node's release does not support the format of the group's \
              stored state; upgrade the node";
             return Err(ApiError::new(Reason::Internal, message));
@@ -253,8 +253,8 @@ impl GroupCall<'_> {
             group.on_region_votes(&region_votes, LogTime { now, last_hlc: &last_hlc });
             self.apply_partition_increase(group);
             group.resume(self.partition_count, now);
-            // Write the group's own row last, because once it is in this log, its other rows are no longer looked up
-            // in other logs.
+            // Write the group's main record last. Once that record is in this shard's log, the group's other records
+            // are looked up only in this log.
             self.coordinator.persist_queue(&self.id, &mut state);
             if group_record.shard == leader.id {
                 self.coordinator.persist_group(&self.id, &mut state, &self.cell);
@@ -283,7 +283,7 @@ impl GroupCall<'_> {
         let positions =
             group.positions.keys().filter_map(|partition| group.positions_row(&self.id, *partition));
         let positions: Vec<_> = positions.collect();
-        self.coordinator.writer.enqueue(positions);
+        self.coordinator.row_writer.enqueue(positions);
         self.coordinator.persist_group(&self.id, state, &self.cell);
     }
 
@@ -310,10 +310,10 @@ impl GroupCall<'_> {
     fn watch_colocation(&self, group: &mut Group) {
         if group.members.len() > 1
             && group.colocation.oldest_increase().is_some()
-            && !group.colocation.is_watched
+            && !group.colocation.has_watch_task
         {
-            group.colocation.is_watched = true;
-            let manager = self.manager.as_node();
+            group.colocation.has_watch_task = true;
+            let manager = self.manager.with_node_identity();
             tokio::spawn(colocation::run_colocation_watch(
                 manager,
                 self.coordinator.clone(),
@@ -328,7 +328,7 @@ impl GroupCall<'_> {
     }
 
     async fn until_committed(&self, ticket: WriteTicket) -> Result<(), ApiError> {
-        self.coordinator.writer.until_committed(ticket).await.map_err(not_persisted)
+        self.coordinator.row_writer.wait_committed(ticket).await.map_err(not_persisted)
     }
 
     /// Returns the group, creating it if necessary, and whether it already existed.
@@ -409,7 +409,7 @@ impl GroupCall<'_> {
         if outcome.changed || !existed {
             self.coordinator.persist_group(&self.id, &mut state, &self.cell);
         }
-        Ok(HeartbeatOutcome::Active { is_new: outcome.joined, is_global })
+        Ok(HeartbeatOutcome::Active { is_new: outcome.is_new_member, is_global })
     }
 
     async fn heartbeat(&self, request: v1::HeartbeatRequest) -> Result<v1::HeartbeatResponse, ApiError> {
@@ -461,7 +461,7 @@ impl GroupCall<'_> {
                 _ = tokio::time::timeout_at(deadline, group_changed.changed()) => {}
                 Ok(()) = catalog.changed() => {}
             }
-            if self.coordinator.writer.has_failed() {
+            if self.coordinator.row_writer.has_failed() {
                 return Err(not_leader());
             }
         }
@@ -566,7 +566,7 @@ impl GroupCall<'_> {
             .scan_prefix(self.id.positions_prefix(), group_record.shard)
             .await
             .unwrap_or_default();
-        let Some(stored) = Group::from_rows(&group_record.stored, &rows, Instant::now()) else {
+        let Some(stored) = Group::from_rows(&group_record.stored_group, &rows, Instant::now()) else {
             return group;
         };
         let group = v1::Group {
@@ -579,7 +579,7 @@ impl GroupCall<'_> {
         };
         match self.load_queue(&stored, group_record.shard).await {
             Ok(Some(queue_state)) => with_queue_details(group, &queue_state.queue, self.manager),
-            _ => v1::Group { queue: group_record.stored.queue, ..group },
+            _ => v1::Group { queue: group_record.stored_group.queue, ..group },
         }
     }
 
@@ -592,11 +592,11 @@ impl GroupCall<'_> {
         let group = state.group.as_ref().ok_or_else(|| group_not_found(&self.id))?;
         let queue_state = state.queue_state.as_ref().ok_or_else(|| not_a_queue(&self.id))?;
         Ok(QueueHandle {
-            manager: self.manager.as_node(),
+            manager: self.manager.with_node_identity(),
             coordinator: self.coordinator.clone(),
-            cell: self.cell.clone(),
+            group_cell: self.cell.clone(),
             id: self.id.clone(),
-            term: queue_state.queue.term,
+            ownership_term: queue_state.queue.term,
             created_at: group.created_at,
         })
     }
@@ -693,7 +693,8 @@ impl GroupCall<'_> {
 /// Adds a work queue's fields to a group description, overriding those that differ for queues.
 fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Group {
     let members = queue::workers_as_members(queue, group.scope() == v1::GroupScope::Global);
-    // The requesting node subtracts these settled events from the lag.
+    // Report each partition's number of finished events after the cursor. The requesting node subtracts them from the
+    // queue's lag.
     let settled_counts =
         queue.settled_after_cursor().into_iter().map(|(partition, events)| v1::GroupPartition {
             partition: partition.0,

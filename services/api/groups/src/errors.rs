@@ -72,8 +72,10 @@ pub(crate) fn parse_group_name(name: &str) -> Result<StreamName, ApiError> {
         *kind = "group";
         let message = match group_ids::group_name_for(name) {
             Ok(escaped_name) => {
-                format!("{error}; if you mean the Kafka consumer group with this id, use its Meridian name, \
-                 {escaped_name}")
+                format!(
+                    "{error}; if you mean the Kafka consumer group with this id, use its Meridian name, \
+                 {escaped_name}"
+                )
             }
             Err(_) => error.to_string(),
         };

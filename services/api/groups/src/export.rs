@@ -24,11 +24,11 @@ use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::routed_read::read_in_region;
-use meridian_reads::state_rows::RowQuery;
+use meridian_reads::state_rows::StateRowQuery;
 
-/// Rows of a queue per page. A row of settled events expands to 60 KiB at most.
+/// Number of a queue's state rows to read per page. A state row of settled events expands to 60 KiB at most.
 const QUEUE_ROWS_PER_PAGE: usize = 50;
-/// Bytes of a dead-letter stream per page.
+/// Number of bytes to read from a dead-letter stream for one page of the export.
 const DEAD_LETTER_PAGE_BYTES: usize = 256 << 10;
 
 /// Returns one page of the state of the group `id` in `region`.
@@ -38,33 +38,38 @@ pub async fn export_group(
     region: &RegionRow,
     page: v1::GroupStatePage,
 ) -> Result<v1::GetGroupStateResponse, ApiError> {
-    let GroupRecord { shard, stored } = find_in_replicas(manager, id, region).await?;
-    let (mut state, term, part) = (v1::GroupState::default(), stored.term, page.part());
+    let GroupRecord { shard, stored_group } = find_in_replicas(manager, id, region).await?;
+    let (mut state, term, part) = (v1::GroupState::default(), stored_group.term, page.part());
     let first_page_of = |part: Part| v1::GroupStatePage { part: part.into(), ..Default::default() };
-    let next_page = if stored.queue.is_none() {
-        let query = RowQuery {
+    let next_page = if stored_group.queue.is_none() {
+        let query = StateRowQuery {
             key_prefix: id.positions_prefix(),
             after_key: None,
             max_rows_per_shard: PARTITIONS as usize,
         };
-        export::add_positions(&mut state, id, &stored, &read_replica_rows(manager, shard, query).await?);
+        export::add_positions(
+            &mut state,
+            id,
+            &stored_group,
+            &read_replica_rows(manager, shard, query).await?,
+        );
         None
     } else if part == Part::DeadLetters {
-        let dead_letter_records = read_dead_letter_records(manager, id, shard, &stored).await?;
-        let next =
-            export_dead_letters(manager, id, stored.created_ms, dead_letter_records, &page, &mut state)
+        let dead_letter_records = read_dead_letter_records(manager, id, shard, &stored_group).await?;
+        let next_letter_page =
+            export_dead_letters(manager, id, stored_group.created_ms, dead_letter_records, &page, &mut state)
                 .await?;
-        Some(next.unwrap_or_else(|| first_page_of(Part::Jobs)))
+        Some(next_letter_page.unwrap_or_else(|| first_page_of(Part::Jobs)))
     } else {
         let key_prefix = if part == Part::Jobs { id.jobs_prefix() } else { id.settled_prefix() };
         let after_key = Some(page.after_row.to_vec()).filter(|after_key| after_key.starts_with(&key_prefix));
         if part != Part::Jobs && after_key.is_none() {
-            state.handled = export::skipped_at_start(&stored);
+            state.handled = export::skipped_at_start(&stored_group);
         }
         let rows = read_replica_rows(
             manager,
             shard,
-            RowQuery { key_prefix, after_key, max_rows_per_shard: QUEUE_ROWS_PER_PAGE },
+            StateRowQuery { key_prefix, after_key, max_rows_per_shard: QUEUE_ROWS_PER_PAGE },
         )
         .await?;
         for row in &rows {
@@ -81,7 +86,7 @@ pub async fn export_group(
         }
     };
     let (members, owners, start) = Default::default();
-    state.settings = Some(v1::StoredGroup { members, owners, start, ..stored });
+    state.settings = Some(v1::StoredGroup { members, owners, start, ..stored_group });
     Ok(v1::GetGroupStateResponse { state: Some(state), next_page })
 }
 
@@ -92,16 +97,16 @@ async fn find_in_replicas(
 ) -> Result<GroupRecord, ApiError> {
     let shard_number = shard_of_group(id.tenant, &id.name, region.shard_count);
     let shards: Vec<ShardId> = region.origins().map(|origin| ShardId { origin, no: shard_number }).collect();
-    let query = RowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 };
+    let query = StateRowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 };
     let rows = manager.reads().read_rows(shards.clone(), &query).await?;
     let unreachable_shard =
         shards.into_iter().find(|shard| rows.iter().all(|(responding_shard, _)| responding_shard != shard));
     let record = rows.into_iter().filter_map(|(shard, rows)| {
-        let stored = decode_group(&rows.first()?.value)?;
-        Some(GroupRecord { shard, stored })
+        let stored_group = decode_group(&rows.first()?.value)?;
+        Some(GroupRecord { shard, stored_group })
     });
-    match (record.max_by_key(GroupRecord::rank), unreachable_shard) {
-        (Some(record), _) if !record.stored.deleted => Ok(record),
+    match (record.max_by_key(GroupRecord::precedence), unreachable_shard) {
+        (Some(record), _) if !record.stored_group.deleted => Ok(record),
         (None, Some(shard)) => Err(manager.reads().shard_unreachable_error(shard)),
         _ => Err(group_not_found(id)),
     }
@@ -110,7 +115,7 @@ async fn find_in_replicas(
 async fn read_replica_rows(
     manager: &GroupManager,
     shard: ShardId,
-    query: RowQuery,
+    query: StateRowQuery,
 ) -> Result<Vec<StateRow>, ApiError> {
     let rows = manager.reads().read_rows([shard], &query).await?.pop();
     rows.map(|(_, rows)| rows).ok_or_else(|| manager.reads().shard_unreachable_error(shard))
@@ -126,7 +131,7 @@ async fn read_dead_letter_records(
     let rows = read_replica_rows(
         manager,
         shard,
-        RowQuery { key_prefix: id.dead_letters_key(), after_key: None, max_rows_per_shard: 1 },
+        StateRowQuery { key_prefix: id.dead_letters_key(), after_key: None, max_rows_per_shard: 1 },
     )
     .await?;
     let settings = Settings::from_message(&stored.queue.clone().unwrap_or_default());
@@ -139,7 +144,7 @@ async fn read_dead_letter_records(
         dead_letter_record.count > 0
             && manager.catalog().state().stream(dead_letter_record.redrive_cursor.stream).is_some()
     });
-    // Add the default lane, because rows written by early releases do not list their lanes.
+    // Add the default lane, because queue state saved by early releases does not list its dead-letter lanes.
     dead_letter_records.iter_mut().for_each(|dead_letter_record| {
         dead_letter_record.end_cursor.advance(shard.origin, Partition(0), Offset::ZERO)
     });
@@ -175,10 +180,10 @@ async fn export_dead_letters(
         };
         let _permit = manager.gateway().budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
         let (id, dead_letter_record) = (id.clone(), dead_letter_record.clone());
-        let jobs = tokio::task::spawn_blocking(move || {
+        let decoded_jobs = tokio::task::spawn_blocking(move || {
             dead_letter_jobs(&id, created_ms, &dead_letter_record, (lane, from), batches)
         });
-        state.jobs = jobs.await.map_err(|_| manager.not_ready_error())??;
+        state.jobs = decoded_jobs.await.map_err(|_| manager.not_ready_error())??;
         let (letter_lane, letter_offset) = (Some(lane.into()), next.0);
         return Ok(Some(v1::GroupStatePage { letter_lane, letter_offset, ..page.clone() }));
     }
@@ -199,10 +204,10 @@ fn dead_letter_jobs(
         if batch.event_count == 0 || batch.is_hidden() || Hlc(batch.hlc).time().0 < created_ms {
             continue;
         }
-        let base = batch.base_offset;
+        let base_offset = batch.base_offset;
         let records = decode(clear_transactional_flag(batch.batch), &Limits::STORED)
-            .map_err(|error| damaged_batch_error(lane, base, &error))?;
-        for (offset, record) in (base.0..).zip(records).filter(|(offset, _)| *offset >= from.0) {
+            .map_err(|error| damaged_batch_error(lane, base_offset, &error))?;
+        for (offset, record) in (base_offset.0..).zip(records).filter(|(offset, _)| *offset >= from.0) {
             let dead_letter = parse_dead_letter(&record.event.headers);
             let dead_letter = dead_letter.filter(|dead_letter| {
                 dead_letter.position.lane.stream == id.stream && dead_letter.group == id.name

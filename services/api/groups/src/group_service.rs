@@ -25,7 +25,7 @@ use super::lag::replayed_and_skipped;
 use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
 use meridian_gateway::subscribe::latest::latest_cursor;
-use meridian_reads::state_rows::RowQuery;
+use meridian_reads::state_rows::StateRowQuery;
 
 /// Maximum length of a member id, instance id or host name.
 const MAX_MEMBER_NAME_BYTES: usize = 255;
@@ -35,35 +35,38 @@ const MAX_METADATA_BYTES: usize = 4096;
 const SESSION_TIMEOUT_RANGE_MS: (u64, u64) = (1_000, 1_800_000);
 const DEFAULT_SESSION_TIMEOUT_MS: u64 = 10_000;
 const MAX_PAGE_SIZE: usize = 1000;
-/// Groups read from a shard per page. Each row lists all members and partitions of its group, and a page must fit into
-/// one message.
+/// Number of groups to read from a shard per page. A stored group lists all its members and partitions, and a page must
+/// fit into one message.
 const GROUP_ROWS_PER_PAGE: usize = 200;
 /// Maximum number of groups whose positions are read concurrently.
-const MAX_CONCURRENT_READS: usize = 16;
+const MAX_CONCURRENT_POSITION_READS: usize = 16;
 
 /// Implements GroupService.
 pub struct GroupApi(pub GroupManager);
 
-/// A group's id and its stream, resolved after the caller was authorized to read it.
+/// A group's id and the catalog entry of its stream, which the caller is authorized to read.
 pub struct ResolvedGroup {
     pub id: GroupId,
-    pub row: Arc<StreamRow>,
+    pub stream_row: Arc<StreamRow>,
 }
 
 pub fn unexpected_response(response: &Answer) -> ApiError {
-    ApiError::new(Reason::Internal, format!("internal error: unexpected response from the group coordinator: {response:?}"))
+    ApiError::new(
+        Reason::Internal,
+        format!("internal error: unexpected response from the group coordinator: {response:?}"),
+    )
 }
 
 impl GroupApi {
-    pub async fn resolve(
+    pub async fn resolve_group(
         &self,
         stream: Option<&v1::StreamRef>,
         group: &str,
     ) -> Result<ResolvedGroup, ApiError> {
         let name = parse_group_name(group)?;
-        let (Principal { tenant, tenant_name }, row) = self.0.gateway().stream(stream).await?;
-        self.0.gateway().authorize(&Resource::Group(tenant_name, row.name.clone(), name.clone()))?;
-        Ok(ResolvedGroup { id: GroupId { tenant, name: name.into(), stream: row.id }, row })
+        let (Principal { tenant, tenant_name }, stream_row) = self.0.gateway().stream(stream).await?;
+        self.0.gateway().authorize(&Resource::Group(tenant_name, stream_row.name.clone(), name.clone()))?;
+        Ok(ResolvedGroup { id: GroupId { tenant, name: name.into(), stream: stream_row.id }, stream_row })
     }
 
     /// Returns the encoded cursor at which a group starts. It covers every existing lane, or is empty for the earliest
@@ -120,19 +123,24 @@ impl GroupApi {
             );
             return Err(invalid(message));
         }
-        let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, stream_row } =
+            self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let is_joining = request.generation == 0 && !request.leaves;
-        let start =
-            if is_joining { self.start_cursor(&row, request.start.as_ref()).await? } else { Vec::new() };
+        let start_cursor = if is_joining {
+            self.start_cursor(&stream_row, request.start.as_ref()).await?
+        } else {
+            Vec::new()
+        };
         if is_joining {
             self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
         }
-        let response = match self.0.call_coordinator(&id, start, Ask::Heartbeat(request.clone())).await {
+        let response = match self.0.call_coordinator(&id, start_cursor, Ask::Heartbeat(request.clone())).await
+        {
             Err(error) if error.reason == Reason::GroupNotFound => {
-                let start = self.start_cursor(&row, request.start.as_ref()).await?;
+                let start_cursor = self.start_cursor(&stream_row, request.start.as_ref()).await?;
                 self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
                 let join_request = v1::HeartbeatRequest { generation: 0, ..request };
-                self.0.call_coordinator(&id, start, Ask::Heartbeat(join_request)).await?
+                self.0.call_coordinator(&id, start_cursor, Ask::Heartbeat(join_request)).await?
             }
             response => response?,
         };
@@ -152,17 +160,18 @@ impl GroupApi {
             );
             return Err(invalid(message).with("limit_bytes", MAX_METADATA_BYTES));
         }
-        let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, stream_row } =
+            self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let cursor_stream = Cursor::from_bytes(&request.cursor).map(|cursor| cursor.stream).ok();
         if cursor_stream.is_some_and(|cursor_stream| {
-            self.0.catalog().state().deleted_predecessors(&row).any(|deleted| deleted == cursor_stream)
+            self.0.catalog().state().deleted_predecessors(&stream_row).any(|deleted| deleted == cursor_stream)
         }) {
             // The member does not know yet that the stream was deleted and recreated.
             return Ok(v1::CommitResponse {
                 lost: request.holds.iter().map(|assignment| assignment.partition).collect(),
             });
         }
-        parse_cursor(&row, &request.cursor)?;
+        parse_cursor(&stream_row, &request.cursor)?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Commit(request)).await? {
             Answer::Commit(response) => Ok(response),
@@ -170,16 +179,20 @@ impl GroupApi {
         }
     }
 
-    async fn create(&self, request: v1::CreateGroupRequest) -> Result<v1::CreateGroupResponse, ApiError> {
+    async fn handle_create(
+        &self,
+        request: v1::CreateGroupRequest,
+    ) -> Result<v1::CreateGroupResponse, ApiError> {
         self.0.check_ready()?;
-        let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
-        let start = self.start_cursor(&row, request.start.as_ref()).await?;
+        let ResolvedGroup { id, stream_row } =
+            self.resolve_group(request.stream.as_ref(), &request.group).await?;
+        let start = self.start_cursor(&stream_row, request.start.as_ref()).await?;
         self.0.gateway().raise_feature_level(FeatureLevel::Groups).await?;
         let (stream, is_global) = (request.stream.clone(), request.scope() == v1::GroupScope::Global);
         match self.0.call_coordinator(&id, start, Ask::Create(request)).await? {
             Answer::Group(response) => {
                 if is_global && !response.existed {
-                    self.0.until_group_propagated(&id).await;
+                    self.0.wait_for_group_propagation(&id).await;
                 }
                 let group = response.group.map(|group| v1::Group { stream, group: id.name, ..group });
                 Ok(v1::CreateGroupResponse { group, ..response })
@@ -188,9 +201,12 @@ impl GroupApi {
         }
     }
 
-    async fn update(&self, request: v1::UpdateGroupRequest) -> Result<v1::UpdateGroupResponse, ApiError> {
+    async fn handle_update(
+        &self,
+        request: v1::UpdateGroupRequest,
+    ) -> Result<v1::UpdateGroupResponse, ApiError> {
         self.0.check_ready()?;
-        let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
         // Raise the feature level only for a real change, because raising it rules out a downgrade.
         let current_group =
             match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await? {
@@ -198,12 +214,12 @@ impl GroupApi {
                 other => return Err(unexpected_response(&other)),
             };
         let changes_scope = ![v1::GroupScope::Unspecified, current_group.scope()].contains(&request.scope());
-        let protection =
+        let new_protection =
             request.deletion_protection.filter(|requested| *requested != current_group.deletion_protection);
-        if !changes_scope && protection.is_none() {
+        if !changes_scope && new_protection.is_none() {
             return Ok(v1::UpdateGroupResponse { changed: false });
         }
-        if protection == Some(true) {
+        if new_protection == Some(true) {
             self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         }
         if changes_scope && request.scope() == v1::GroupScope::Global {
@@ -212,7 +228,7 @@ impl GroupApi {
         match self.0.call_coordinator(&id, Vec::new(), Ask::Update(request)).await? {
             Answer::Updated(response) => {
                 if response.changed && changes_scope {
-                    self.0.until_group_propagated(&id).await;
+                    self.0.wait_for_group_propagation(&id).await;
                 }
                 Ok(response)
             }
@@ -220,16 +236,20 @@ impl GroupApi {
         }
     }
 
-    async fn get(&self, request: v1::GetGroupRequest) -> Result<v1::GetGroupResponse, ApiError> {
+    async fn handle_get(&self, request: v1::GetGroupRequest) -> Result<v1::GetGroupResponse, ApiError> {
         self.0.check_ready()?;
-        let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, stream_row } =
+            self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let group = match self.0.call_coordinator(&id, Vec::new(), Ask::Get(request.clone())).await? {
             Answer::Group(response) => response.group.unwrap_or_default(),
             other => return Err(unexpected_response(&other)),
         };
-        let cursor =
-            if group.cursor.is_empty() { Cursor::start(row.id) } else { parse_cursor(&row, &group.cursor)? };
-        let (mut by_partition, mut lag) = self.0.group_lag(&row, &cursor).await?;
+        let cursor = if group.cursor.is_empty() {
+            Cursor::start(stream_row.id)
+        } else {
+            parse_cursor(&stream_row, &group.cursor)?
+        };
+        let (mut by_partition, mut lag) = self.0.group_lag(&stream_row, &cursor).await?;
         if group.queue.is_some() {
             for settled in &group.partitions {
                 let events = settled.lag.as_ref().map_or(0, |lag| lag.events);
@@ -241,12 +261,12 @@ impl GroupApi {
             lag.events += group.queue_counts.as_ref().map_or(0, |counts| counts.redriven);
         }
         lag.gone_in_ms = self.0.catch_up_estimator().observe(&id, lag.events, Instant::now());
-        let mut stored: BTreeMap<u32, v1::GroupPartition> =
+        let mut stored_partitions: BTreeMap<u32, v1::GroupPartition> =
             group.partitions.into_iter().map(|partition| (partition.partition, partition)).collect();
-        let partitions = (0..row.settings.partitions).map(|partition| {
+        let partitions = (0..stream_row.settings.partitions).map(|partition| {
             let lag = by_partition.remove(&Partition(partition)).unwrap_or_default();
-            let stored = stored.remove(&partition).unwrap_or_default();
-            v1::GroupPartition { partition, lag: Some(lag), ..stored }
+            let stored_partitions = stored_partitions.remove(&partition).unwrap_or_default();
+            v1::GroupPartition { partition, lag: Some(lag), ..stored_partitions }
         });
         let partitions = partitions.collect();
         let (stream, lag) = (request.stream, Some(lag));
@@ -255,7 +275,7 @@ impl GroupApi {
         })
     }
 
-    async fn list(&self, request: &v1::ListGroupsRequest) -> Result<v1::ListGroupsResponse, ApiError> {
+    async fn handle_list(&self, request: &v1::ListGroupsRequest) -> Result<v1::ListGroupsResponse, ApiError> {
         self.0.check_ready()?;
         let stream = request.stream.clone().unwrap_or_default();
         let principal = self.0.gateway().admit_tenant(&stream.tenant)?;
@@ -288,11 +308,12 @@ impl GroupApi {
             None => tenant_groups_prefix(principal.tenant),
             Some(name) => named_groups_prefix(principal.tenant, name.as_str()),
         };
-        let query = RowQuery { key_prefix, after_key, max_rows_per_shard: GROUP_ROWS_PER_PAGE };
+        let query = StateRowQuery { key_prefix, after_key, max_rows_per_shard: GROUP_ROWS_PER_PAGE };
         let rows =
             Box::pin(self.0.reads().confirmed_rows(shards.collect::<BTreeSet<ShardId>>(), &query)).await?;
-        // If a shard has more rows, the listing is complete only up to the last row that was read from it.
-        let complete_up_to = rows
+        // If a shard returned a full page, it may have more groups, so the listing is complete only up to that page's
+        // last key.
+        let last_complete_key = rows
             .iter()
             .filter(|(_, rows)| rows.len() == query.max_rows_per_shard)
             .filter_map(|(_, rows)| rows.last())
@@ -302,28 +323,33 @@ impl GroupApi {
         for (shard, rows) in rows {
             for row in rows
                 .into_iter()
-                .filter(|row| complete_up_to.as_ref().is_none_or(|last_key| row.key <= *last_key))
+                .filter(|row| last_complete_key.as_ref().is_none_or(|last_key| row.key <= *last_key))
             {
-                let Some(stored) = decode_group(&row.value) else { continue };
-                let is_visible =
-                    shard.origin.region == listed_region || stored.scope == i32::from(v1::GroupScope::Global);
-                let record = GroupRecord { shard, stored };
+                let Some(stored_group) = decode_group(&row.value) else { continue };
+                let is_visible = shard.origin.region == listed_region
+                    || stored_group.scope == i32::from(v1::GroupScope::Global);
+                let record = GroupRecord { shard, stored_group };
                 if is_visible
-                    && groups.get(&row.key[..]).is_none_or(|best_record| best_record.rank() < record.rank())
+                    && groups
+                        .get(&row.key[..])
+                        .is_none_or(|best_record| best_record.precedence() < record.precedence())
                 {
                     groups.insert(row.key.to_vec(), record);
                 }
             }
         }
         let mut summaries: Vec<(Vec<u8>, v1::GroupSummary)> = Vec::new();
-        let (mut resume_key, mut locations) = (complete_up_to.map(|last_key| last_key.to_vec()), Vec::new());
+        let (mut resume_key, mut locations) =
+            (last_complete_key.map(|last_key| last_key.to_vec()), Vec::new());
         for (key, record) in groups {
             let Some(id) =
                 GroupId::from_group_key(&key).filter(|id| filter.is_none_or(|filter| filter == id.stream))
             else {
                 continue;
             };
-            let Some(row) = state.stream(id.stream).filter(|_| !record.stored.deleted) else { continue };
+            let Some(row) = state.stream(id.stream).filter(|_| !record.stored_group.deleted) else {
+                continue;
+            };
             let Ok(name) = StreamName::new(id.name.as_str()) else { continue };
             if !self.0.gateway().can_see(&Resource::Group(
                 principal.tenant_name.clone(),
@@ -342,11 +368,11 @@ impl GroupApi {
             let summary = v1::GroupSummary {
                 stream: Some(stream),
                 group: id.name.clone(),
-                scope: record.stored.scope,
+                scope: record.stored_group.scope,
                 active_region: region.unwrap_or_default(),
-                members: record.stored.members.len() as u32,
+                members: record.stored_group.members.len() as u32,
                 committed_ms: 0,
-                is_queue: record.stored.queue.is_some(),
+                is_queue: record.stored_group.queue.is_some(),
             };
             summaries.push((key, summary));
             locations.push((id, record.shard));
@@ -355,32 +381,36 @@ impl GroupApi {
             let positions = self.0.position_rows(&id, shard).await?;
             Ok::<u64, ApiError>(positions.iter().filter_map(committed_ms).max().unwrap_or_default())
         });
-        let commit_times_ms: Vec<u64> = commit_times_ms.buffered(MAX_CONCURRENT_READS).try_collect().await?;
+        let commit_times_ms: Vec<u64> =
+            commit_times_ms.buffered(MAX_CONCURRENT_POSITION_READS).try_collect().await?;
         summaries
             .iter_mut()
             .zip(commit_times_ms)
             .for_each(|((_, group), time_ms)| group.committed_ms = time_ms);
-        let next_page_token =
-            resume_key.and_then(|key| GroupId::from_group_key(&key)).map(page_token).unwrap_or_default();
+        let next_page_token = resume_key
+            .and_then(|key| GroupId::from_group_key(&key))
+            .map(encode_page_token)
+            .unwrap_or_default();
         Ok(v1::ListGroupsResponse {
             groups: summaries.into_iter().map(|(_, group)| group).collect(),
             next_page_token,
         })
     }
 
-    async fn reset(&self, request: v1::ResetGroupRequest) -> Result<v1::ResetGroupResponse, ApiError> {
+    async fn handle_reset(&self, request: v1::ResetGroupRequest) -> Result<v1::ResetGroupResponse, ApiError> {
         self.0.check_ready()?;
-        let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, stream_row } =
+            self.resolve_group(request.stream.as_ref(), &request.group).await?;
         if request.to.as_ref().is_none_or(|to| to.from.is_none()) {
             return Err(invalid("the request does not specify a position to reset the group to"));
         }
-        let new_cursor = match self.start_cursor(&row, request.to.as_ref()).await? {
-            start if start.is_empty() => Cursor::start(row.id),
-            start => parse_cursor(&row, &start)?,
+        let new_cursor = match self.start_cursor(&stream_row, request.to.as_ref()).await? {
+            start if start.is_empty() => Cursor::start(stream_row.id),
+            start => parse_cursor(&stream_row, &start)?,
         };
         // Count redriven dead letters as skipped, because a reset discards them. The exception is a reset to the
         // start, which delivers them again.
-        let redriven =
+        let redriven_count =
             match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
                 Ok(Answer::Group(response)) if new_cursor.lanes().any(|(_, next)| next.0 > 0) => {
                     response.group.and_then(|group| group.queue_counts).map_or(0, |counts| counts.redriven)
@@ -389,23 +419,26 @@ impl GroupApi {
             };
         let old_cursor =
             match self.0.call_coordinator(&id, new_cursor.to_bytes(), Ask::Reset(request)).await? {
-                Answer::Before(old_cursor) => parse_cursor(&row, &old_cursor)?,
+                Answer::Before(old_cursor) => parse_cursor(&stream_row, &old_cursor)?,
                 other => return Err(unexpected_response(&other)),
             };
-        let extents = self.0.readable_extents(&row, &[&old_cursor, &new_cursor]).await?;
+        let extents = self.0.readable_extents(&stream_row, &[&old_cursor, &new_cursor]).await?;
         let (again, skipped) = replayed_and_skipped(&extents, &old_cursor, &new_cursor);
         let (old_cursor, new_cursor) = (old_cursor.to_bytes().into(), new_cursor.to_bytes().into());
         Ok(v1::ResetGroupResponse {
             before: old_cursor,
             after: new_cursor,
             again,
-            skipped: skipped + redriven,
+            skipped: skipped + redriven_count,
         })
     }
 
-    async fn delete(&self, request: v1::DeleteGroupRequest) -> Result<v1::DeleteGroupResponse, ApiError> {
+    async fn handle_delete(
+        &self,
+        request: v1::DeleteGroupRequest,
+    ) -> Result<v1::DeleteGroupResponse, ApiError> {
         self.0.check_ready()?;
-        let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Delete(request)).await? {
             Answer::Deleted(_) => Ok(v1::DeleteGroupResponse {}),
             other => Err(unexpected_response(&other)),
@@ -414,17 +447,17 @@ impl GroupApi {
 }
 
 /// Subtracts from `lag` the events beyond a work queue's cursor that are already settled.
-fn subtract_settled(lag: &mut v1::GroupLag, settled: u64) {
-    let events = lag.events.saturating_sub(settled);
-    let bytes = u128::from(lag.bytes) * u128::from(events) / u128::from(lag.events.max(1));
-    (lag.events, lag.bytes) = (events, u64::try_from(bytes).unwrap_or(u64::MAX));
+fn subtract_settled(lag: &mut v1::GroupLag, settled_events: u64) {
+    let events = lag.events.saturating_sub(settled_events);
+    let remaining_bytes = u128::from(lag.bytes) * u128::from(events) / u128::from(lag.events.max(1));
+    (lag.events, lag.bytes) = (events, u64::try_from(remaining_bytes).unwrap_or(u64::MAX));
     if events == 0 {
         lag.oldest_ms = 0;
     }
 }
 
 /// Encodes the last group of a page as the page token.
-fn page_token(id: GroupId) -> String {
+fn encode_page_token(id: GroupId) -> String {
     format!("{}/{}", id.stream, id.name)
 }
 
@@ -471,41 +504,41 @@ impl v1::group_service_server::GroupService for GroupApi {
         &self,
         request: Request<v1::CreateGroupRequest>,
     ) -> Result<Response<v1::CreateGroupResponse>, Status> {
-        self.0.gateway().respond(self.create(request.into_inner()).await)
+        self.0.gateway().respond(self.handle_create(request.into_inner()).await)
     }
 
     async fn update_group(
         &self,
         request: Request<v1::UpdateGroupRequest>,
     ) -> Result<Response<v1::UpdateGroupResponse>, Status> {
-        self.0.gateway().respond(self.update(request.into_inner()).await)
+        self.0.gateway().respond(self.handle_update(request.into_inner()).await)
     }
 
     async fn get_group(
         &self,
         request: Request<v1::GetGroupRequest>,
     ) -> Result<Response<v1::GetGroupResponse>, Status> {
-        self.0.gateway().respond(self.get(request.into_inner()).await)
+        self.0.gateway().respond(self.handle_get(request.into_inner()).await)
     }
 
     async fn list_groups(
         &self,
         request: Request<v1::ListGroupsRequest>,
     ) -> Result<Response<v1::ListGroupsResponse>, Status> {
-        self.0.gateway().respond(self.list(request.get_ref()).await)
+        self.0.gateway().respond(self.handle_list(request.get_ref()).await)
     }
 
     async fn reset_group(
         &self,
         request: Request<v1::ResetGroupRequest>,
     ) -> Result<Response<v1::ResetGroupResponse>, Status> {
-        self.0.gateway().respond(self.reset(request.into_inner()).await)
+        self.0.gateway().respond(self.handle_reset(request.into_inner()).await)
     }
 
     async fn delete_group(
         &self,
         request: Request<v1::DeleteGroupRequest>,
     ) -> Result<Response<v1::DeleteGroupResponse>, Status> {
-        self.0.gateway().respond(self.delete(request.into_inner()).await)
+        self.0.gateway().respond(self.handle_delete(request.into_inner()).await)
     }
 }

@@ -9,7 +9,8 @@ use crate::lookup::wait_applied;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 
-/// Returns the stored membership, or an empty one after a replacement has been committed.
+/// Reads a Kafka group's stored membership, or replaces it if the request carries a replacement. After a replacement is
+/// committed, the result is empty.
 ///
 /// # Errors
 /// VERSION_CONFLICT if another node has replaced the expected version.
@@ -19,23 +20,26 @@ pub(crate) async fn read_or_replace_membership(
     id: &GroupId,
     request: &v1::KafkaMembershipRequest,
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
-    let (writer, key) = (&coordinator.writer, stored::membership_key(id.tenant, &id.name));
+    let (writer, key) = (&coordinator.row_writer, stored::membership_key(id.tenant, &id.name));
     let Some(replacement) = &request.replacement else {
         return read_membership(manager, coordinator, key).await;
     };
-    let ticket = {
+    let write_ticket = {
         let _lock = coordinator.kafka_write_lock.lock().await;
         let current_version = read_membership(manager, coordinator, key.clone()).await?.version;
-        let row = stored::compare_and_swap(key, current_version, request.expected_version, replacement)
-            .ok_or_else(|| {
-                let message =
-                    format!("cannot save the member list of group {}: another node changed the list after this \
-                     node read it", id.name);
-                ApiError::new(Reason::VersionConflict, message)
-            })?;
-        writer.enqueue(vec![row])
+        let membership_row =
+            stored::compare_and_swap(key, current_version, request.expected_version, replacement)
+                .ok_or_else(|| {
+                    let message = format!(
+                        "cannot save the member list of group {}: another node changed the list after this \
+                     node read it",
+                        id.name
+                    );
+                    ApiError::new(Reason::VersionConflict, message)
+                })?;
+        writer.enqueue(vec![membership_row])
     };
-    writer.until_committed(ticket).await.map_err(not_persisted)?;
+    writer.wait_committed(write_ticket).await.map_err(not_persisted)?;
     Ok(v1::StoredKafkaMembership::default())
 }
 
@@ -43,10 +47,14 @@ pub(crate) async fn read_or_replace_membership(
 async fn read_membership(
     manager: &GroupManager,
     coordinator: &Coordinator,
-    key: Vec<u8>,
+    membership_key: Vec<u8>,
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
-    coordinator.writer.until_committed(coordinator.writer.last_ticket()).await.map_err(not_persisted)?;
+    coordinator
+        .row_writer
+        .wait_committed(coordinator.row_writer.last_ticket())
+        .await
+        .map_err(not_persisted)?;
     wait_applied(&coordinator.leader).await?;
-    let rows = manager.scan_prefix(key, coordinator.leader.id).await?;
+    let rows = manager.scan_prefix(membership_key, coordinator.leader.id).await?;
     Ok(stored::decode_membership(rows.first()))
 }

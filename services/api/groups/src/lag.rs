@@ -30,39 +30,41 @@ impl GroupManager {
         cursor: &Cursor,
     ) -> Result<(BTreeMap<Partition, v1::GroupLag>, v1::GroupLag), ApiError> {
         let extents = self.readable_extents(row, &[cursor]).await?;
-        let mut by_partition: BTreeMap<Partition, v1::GroupLag> = BTreeMap::new();
+        let mut lag_by_partition: BTreeMap<Partition, v1::GroupLag> = BTreeMap::new();
         let mut lagging_lanes = Vec::new();
         for extent in extents {
-            let next = cursor.next(extent.lane.origin, extent.lane.partition).max(extent.start);
-            let next = self.next_visible_offset(&extent, next).await;
-            let (events, bytes) = remaining_events_and_bytes(&extent, next);
-            let lag = by_partition.entry(extent.lane.partition).or_default();
+            let next_offset = cursor.next(extent.lane.origin, extent.lane.partition).max(extent.start_offset);
+            let next_offset = self.next_visible_offset(&extent, next_offset).await;
+            let (events, bytes) = remaining_events_and_bytes(&extent, next_offset);
+            let lag = lag_by_partition.entry(extent.lane.partition).or_default();
             (lag.events, lag.bytes) = (lag.events + events, lag.bytes + bytes);
             if events > 0 {
-                lagging_lanes.push((extent.lane, next));
+                lagging_lanes.push((extent.lane, next_offset));
             }
         }
         let now = self.clock().now();
-        let ages = futures::stream::iter(lagging_lanes).map(|(lane, next)| async move {
-            let stored_at = match self.gateway().find_frame(lane, next).await {
+        let oldest_event_ages = futures::stream::iter(lagging_lanes).map(|(lane, next_offset)| async move {
+            let stored_at = match self.gateway().find_frame(lane, next_offset).await {
                 Ok(Some((_, hlc))) => Some(hlc.time()),
                 Ok(None) => Some(self.retention_cutoff(row).unwrap_or(now)),
                 Err(_) => None,
             };
             (lane.partition, stored_at.map_or(0, |stored_at| age_ms(now, stored_at)))
         });
-        let ages: Vec<(Partition, u64)> = ages.buffer_unordered(MAX_CONCURRENT_LOOKUPS).collect().await;
-        for (partition, age) in ages {
-            let lag = by_partition.entry(partition).or_default();
+        let oldest_event_ages: Vec<(Partition, u64)> =
+            oldest_event_ages.buffer_unordered(MAX_CONCURRENT_LOOKUPS).collect().await;
+        for (partition, age) in oldest_event_ages {
+            let lag = lag_by_partition.entry(partition).or_default();
             lag.oldest_ms = lag.oldest_ms.max(age);
         }
-        let total = by_partition.values().fold(v1::GroupLag::default(), |total, lag| v1::GroupLag {
-            events: total.events + lag.events,
-            bytes: total.bytes + lag.bytes,
-            oldest_ms: total.oldest_ms.max(lag.oldest_ms),
-            gone_in_ms: None,
-        });
-        Ok((by_partition, total))
+        let total_lag =
+            lag_by_partition.values().fold(v1::GroupLag::default(), |total_lag, lag| v1::GroupLag {
+                events: total_lag.events + lag.events,
+                bytes: total_lag.bytes + lag.bytes,
+                oldest_ms: total_lag.oldest_ms.max(lag.oldest_ms),
+                gone_in_ms: None,
+            });
+        Ok((lag_by_partition, total_lag))
     }
 
     /// Returns the time before which this region has expired the stream's events. `None` if the region also limits the
@@ -72,7 +74,8 @@ impl GroupManager {
         self.reads().retained_since(row.id).filter(|_| retention.max_bytes_per_lane.is_none())
     }
 
-    /// Readable range of each lane for these cursors: this region's mirror, plus earlier events that only other regions still hold.
+    /// Returns each lane's readable offset range. If a cursor is before the local start, the range includes earlier
+    /// events that only other regions retain.
     pub(super) async fn readable_extents(
         &self,
         row: &StreamRow,
@@ -80,74 +83,81 @@ impl GroupManager {
     ) -> Result<Vec<Extent>, ApiError> {
         let (stream, shards) = (row.id, self.reads().shards_of_stream(row));
         let mut extents = self.reads().extents(stream, shards.clone(), None).await?;
-        let is_behind = |extent: &Extent| {
+        let needs_remote_events = |extent: &Extent| {
             let min_offset =
                 cursors.iter().map(|cursor| cursor.next(extent.lane.origin, extent.lane.partition)).min();
             min_offset.is_some_and(|min_offset| {
-                min_offset < extent.start && self.reads().first_untrimmed(extent.lane) < extent.start
+                min_offset < extent.start_offset
+                    && self.reads().first_untrimmed(extent.lane) < extent.start_offset
             })
         };
-        if !extents.iter().any(is_behind) {
+        if !extents.iter().any(needs_remote_events) {
             return Ok(extents);
         }
-        // The task outlives the timeout, so that unreachable nodes are recorded and the next caller does not wait for
-        // them.
+        // Spawn the lookup so that it outlives the timeout and records which nodes are unreachable. Later callers then
+        // do not wait for those nodes.
         let manager = self.clone();
-        let lookup = tokio::spawn(async move { manager.reads().remote_ranges(stream, &shards, None).await });
-        let Ok(Ok(remote_ranges)) = tokio::time::timeout(OTHER_REGIONS_TIMEOUT, lookup).await else {
+        let remote_lookup =
+            tokio::spawn(async move { manager.reads().remote_ranges(stream, &shards, None).await });
+        let Ok(Ok(remote_ranges)) = tokio::time::timeout(OTHER_REGIONS_TIMEOUT, remote_lookup).await else {
             return Ok(extents);
         };
         for extent in &mut extents {
             if let Some(ranges) = remote_ranges.get(&extent.lane) {
                 let first_untrimmed = self.reads().first_untrimmed(extent.lane);
-                extend_back(extent, ranges, first_untrimmed);
+                extend_to_remote_start(extent, ranges, first_untrimmed);
             }
         }
         Ok(extents)
     }
 
-    /// Advances `next` past transaction markers and aborted events. Consumers never commit those, so they do not count
-    /// as lag.
-    pub(super) async fn next_visible_offset(&self, extent: &Extent, mut next: Offset) -> Offset {
+    /// Advances `next_offset` past transaction markers and aborted events, which consumers never commit and so do not
+    /// count as lag.
+    pub(super) async fn next_visible_offset(&self, extent: &Extent, mut next_offset: Offset) -> Offset {
         if !self.gateway().transactions_enabled() {
-            return next;
+            return next_offset;
         }
         // The first read is minimal, because the next offset is usually a visible event.
-        for bytes in [1].into_iter().chain([HIDDEN_SCAN_BYTES; MAX_HIDDEN_SCAN_READS]) {
-            if next >= extent.last_stable_offset {
+        for read_bytes in [1].into_iter().chain([HIDDEN_SCAN_BYTES; MAX_HIDDEN_SCAN_READS]) {
+            if next_offset >= extent.last_stable_offset {
                 break;
             }
-            let read = || read_in_region(self.reads(), extent.lane, next, bytes);
-            let Ok((batches, ..)) = read_with_permit(&self.gateway().budgets().delivery, bytes, read).await
+            let read_batches = || read_in_region(self.reads(), extent.lane, next_offset, read_bytes);
+            let Ok((batches, ..)) =
+                read_with_permit(&self.gateway().budgets().delivery, read_bytes, read_batches).await
             else {
                 break;
             };
-            if batches.first().is_some_and(|batch| batch.base_offset > next) {
+            if batches.first().is_some_and(|batch| batch.base_offset > next_offset) {
                 // The next events are in another region.
                 break;
             }
             let hidden_count = batches.iter().take_while(|batch| batch.is_hidden()).count();
-            next = batches[..hidden_count].last().map_or(next, LaneBatch::next_offset);
+            next_offset = batches[..hidden_count].last().map_or(next_offset, LaneBatch::next_offset);
             if hidden_count < batches.len().max(1) {
                 break;
             }
         }
-        next
+        next_offset
     }
 }
 
 /// Moves an extent's start back to the first untrimmed offset that another region holds. The added bytes are estimated.
-fn extend_back(extent: &mut Extent, ranges: &[RemoteRange], first_untrimmed: Offset) {
-    let start = ranges.iter().map(|range| range.start.max(first_untrimmed)).fold(extent.start, Offset::min);
-    (extent.bytes, extent.start) = (remaining_events_and_bytes(extent, start).1, start);
+fn extend_to_remote_start(extent: &mut Extent, ranges: &[RemoteRange], first_untrimmed: Offset) {
+    let start = ranges
+        .iter()
+        .map(|range| range.start_offset.max(first_untrimmed))
+        .fold(extent.start_offset, Offset::min);
+    (extent.retained_bytes, extent.start_offset) = (remaining_events_and_bytes(extent, start).1, start);
 }
 
 /// Returns the number of events from `next` to the end of the extent, and their estimated size in bytes.
-fn remaining_events_and_bytes(extent: &Extent, next: Offset) -> (u64, u64) {
-    let retained_events = extent.end.0.saturating_sub(extent.start.0);
-    let events = extent.end.0.saturating_sub(next.0);
-    let bytes = u128::from(extent.bytes) * u128::from(events) / u128::from(retained_events.max(1));
-    (events, u64::try_from(bytes).unwrap_or(u64::MAX))
+fn remaining_events_and_bytes(extent: &Extent, next_offset: Offset) -> (u64, u64) {
+    let retained_events = extent.end_offset.0.saturating_sub(extent.start_offset.0);
+    let events = extent.end_offset.0.saturating_sub(next_offset.0);
+    let estimated_bytes =
+        u128::from(extent.retained_bytes) * u128::from(events) / u128::from(retained_events.max(1));
+    (events, u64::try_from(estimated_bytes).unwrap_or(u64::MAX))
 }
 
 /// Returns the age of an event. The minimum is 1, because 0 means that there is no event.
@@ -159,7 +169,10 @@ fn age_ms(now: Timestamp, stored_at: Timestamp) -> u64 {
 pub(crate) fn replayed_and_skipped(extents: &[Extent], before: &Cursor, after: &Cursor) -> (u64, u64) {
     extents.iter().fold((0, 0), |(replayed, skipped), extent| {
         let clamped_offset = |cursor: &Cursor| {
-            cursor.next(extent.lane.origin, extent.lane.partition).clamp(extent.start, extent.end).0
+            cursor
+                .next(extent.lane.origin, extent.lane.partition)
+                .clamp(extent.start_offset, extent.end_offset)
+                .0
         };
         let (before, after) = (clamped_offset(before), clamped_offset(after));
         (replayed + before.saturating_sub(after), skipped + after.saturating_sub(before))
@@ -177,9 +190,9 @@ mod tests {
         let lane = Lane { stream: StreamId(1), partition: Partition(partition), origin };
         Extent {
             lane,
-            start: Offset(start),
-            end: Offset(end),
-            bytes: 1000,
+            start_offset: Offset(start),
+            end_offset: Offset(end),
+            retained_bytes: 1000,
             offset_at_time: Offset(end),
             last_stable_offset: Offset(end),
         }

@@ -18,7 +18,7 @@ use super::errors::not_leader;
 use super::routing::RegionStatuses;
 use crate::manager::GroupManager;
 use meridian_metadata::catalog::RegionRow;
-use meridian_reads::state_rows::{RowQuery, RowsByShard};
+use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
 
 /// Rows per page. This many rows of a queue always fit into one message.
 const ROWS_PER_PAGE: usize = 100;
@@ -27,31 +27,32 @@ const ROWS_PER_PAGE: usize = 100;
 #[derive(Clone, Debug)]
 pub(crate) struct GroupRecord {
     pub shard: ShardId,
-    pub stored: v1::StoredGroup,
+    pub stored_group: v1::StoredGroup,
 }
 
 impl GroupRecord {
     /// Returns the precedence of this record. The record with the greatest rank wins.
-    pub fn rank(&self) -> (u64, Reverse<RegionId>, Origin) {
+    pub fn precedence(&self) -> (u64, Reverse<RegionId>, Origin) {
         let Origin { region, .. } = self.shard.origin;
         (self.term(), Reverse(region), self.shard.origin)
     }
 
     /// The group's term (its ownership generation), by which its records in different logs are compared.
     pub fn term(&self) -> u64 {
-        self.stored.term.max(self.stored.min_term)
+        self.stored_group.term.max(self.stored_group.min_term)
     }
 }
 
-/// Returns the term (ownership generation) that a new global group must exceed, so that the row of a deleted regional
-/// group cannot hide it.
+/// Returns the highest term (ownership generation) of any group with this name, including deletions that
+/// `region_statuses` reports but that are not mirrored yet.
 ///
-/// `replies` covers rows that have not been mirrored yet.
+/// A new global group must exceed this term, or a deleted regional group's record would hide it.
 pub(super) fn highest_term(
     same_name_groups: &BTreeMap<RegionId, GroupRecord>,
-    replies: &RegionStatuses,
+    region_statuses: &RegionStatuses,
 ) -> u64 {
-    let deleted_terms = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.as_ref()?.deleted_term);
+    let deleted_terms =
+        region_statuses.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.as_ref()?.deleted_term);
     same_name_groups.values().map(GroupRecord::term).chain(deleted_terms).max().unwrap_or_default()
 }
 
@@ -67,14 +68,14 @@ pub(super) async fn wait_applied(leader: &ShardHandle) -> Result<(), ApiError> {
 }
 
 /// Returns the query for a group's main row.
-fn group_row_query(id: &GroupId) -> RowQuery {
-    RowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 }
+fn group_row_query(id: &GroupId) -> StateRowQuery {
+    StateRowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 }
 }
 
 fn parse_records(rows: RowsByShard) -> impl Iterator<Item = GroupRecord> {
     rows.into_iter().filter_map(|(shard, rows)| {
-        let stored = decode_group(&rows.first()?.value)?;
-        Some(GroupRecord { shard, stored })
+        let stored_group = decode_group(&rows.first()?.value)?;
+        Some(GroupRecord { shard, stored_group })
     })
 }
 
@@ -95,8 +96,8 @@ impl GroupManager {
     pub(crate) async fn find_group(&self, id: &GroupId) -> Result<Option<GroupRecord>, ApiError> {
         let local_rows =
             self.reads().read_local_rows(vec![self.shard_of_group(id)], group_row_query(id)).await?;
-        let (other_logs, unreachable_shard) = self.find_in_other_logs(id).await?;
-        let record = parse_records(local_rows).chain(other_logs).max_by_key(GroupRecord::rank);
+        let (other_records, unreachable_shard) = self.find_in_other_logs(id).await?;
+        let record = parse_records(local_rows).chain(other_records).max_by_key(GroupRecord::precedence);
         match unreachable_shard {
             Some(unreachable_shard) if record.is_none() => {
                 Err(self.reads().shard_unreachable_error(unreachable_shard))
@@ -105,14 +106,14 @@ impl GroupManager {
         }
     }
 
-    /// Returns whether another region's or incarnation's log still has the group, so that its tombstone must be
-    /// retained. An unreachable log counts as having it.
+    /// Returns whether the log of another region or incarnation still has the group, in which case the group's
+    /// tombstone must be retained. An unreachable log is assumed to have the group.
     pub(super) async fn is_in_other_logs(&self, id: &GroupId) -> Result<bool, ApiError> {
-        let (other_logs, unreachable_shard) = self.find_in_other_logs(id).await?;
-        Ok(unreachable_shard.is_some() || other_logs.iter().any(|record| !record.stored.deleted))
+        let (other_records, unreachable_shard) = self.find_in_other_logs(id).await?;
+        Ok(unreachable_shard.is_some() || other_records.iter().any(|record| !record.stored_group.deleted))
     }
 
-    /// The latest row that each other region has replicated under this group's name, whatever its scope.
+    /// Returns the latest mirrored record of each other region's group with this name, whether regional or global.
     pub(super) async fn same_name_groups(
         &self,
         id: &GroupId,
@@ -121,16 +122,16 @@ impl GroupManager {
         let rows = self.reads().read_rows(self.other_shards(id), &group_row_query(id)).await?;
         let mut records: Vec<GroupRecord> =
             parse_records(rows).filter(|row| row.shard.origin.region != local).collect();
-        records.sort_by_key(GroupRecord::rank);
+        records.sort_by_key(GroupRecord::precedence);
         Ok(records.into_iter().map(|row| (row.shard.origin.region, row)).collect())
     }
 
-    /// The shards that may store a group, except its coordinator's.
+    /// Returns the shards that may store a group, except the shard of the group's coordinator in this region.
     fn other_shards(&self, id: &GroupId) -> Vec<ShardId> {
         let state = self.catalog().state();
         let shards = state.regions().flat_map(|region| {
-            let no = shard_of_group(id.tenant, &id.name, region.shard_count);
-            region.origins().map(move |origin| ShardId { origin, no })
+            let shard_number = shard_of_group(id.tenant, &id.name, region.shard_count);
+            region.origins().map(move |origin| ShardId { origin, no: shard_number })
         });
         let coordinator_shard = self.shard_of_group(id);
         shards.filter(|shard| *shard != coordinator_shard).collect()
@@ -142,8 +143,8 @@ impl GroupManager {
         &self,
         id: &GroupId,
     ) -> Result<(Vec<GroupRecord>, Option<ShardId>), ApiError> {
-        let (other_logs, local) = (self.other_shards(id), self.host().local_origin().region);
-        let rows = self.reads().read_rows(other_logs.clone(), &group_row_query(id)).await?;
+        let (other_records, local) = (self.other_shards(id), self.host().local_origin().region);
+        let rows = self.reads().read_rows(other_records.clone(), &group_row_query(id)).await?;
         let responding_shards: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
         // A shard without replicas belongs to a newly added region, so it does not count as unreachable.
         let is_unreachable = |shard: &ShardId| {
@@ -151,9 +152,13 @@ impl GroupManager {
         };
         // Groups with the same name in two regions are distinct unless their scope is global.
         let is_same_group = |record: &GroupRecord| {
-            record.shard.origin.region == local || record.stored.scope == i32::from(v1::GroupScope::Global)
+            record.shard.origin.region == local
+                || record.stored_group.scope == i32::from(v1::GroupScope::Global)
         };
-        Ok((parse_records(rows).filter(is_same_group).collect(), other_logs.into_iter().find(is_unreachable)))
+        Ok((
+            parse_records(rows).filter(is_same_group).collect(),
+            other_records.into_iter().find(is_unreachable),
+        ))
     }
 
     /// Returns all rows of a shard whose keys start with `prefix`. Called by the group's coordinator.
@@ -167,7 +172,8 @@ impl GroupManager {
     ) -> Result<Vec<StateRow>, ApiError> {
         let (mut rows, mut after_key): (Vec<StateRow>, Option<Vec<u8>>) = (Vec::new(), None);
         loop {
-            let query = RowQuery { key_prefix: prefix.clone(), after_key, max_rows_per_shard: ROWS_PER_PAGE };
+            let query =
+                StateRowQuery { key_prefix: prefix.clone(), after_key, max_rows_per_shard: ROWS_PER_PAGE };
             let page = if shard.origin == self.host().local_origin() {
                 self.reads().read_local_rows(vec![shard], query).await?
             } else {
@@ -191,7 +197,7 @@ impl GroupManager {
         id: &GroupId,
         shard: ShardId,
     ) -> Result<Vec<StateRow>, ApiError> {
-        let query = RowQuery {
+        let query = StateRowQuery {
             key_prefix: id.positions_prefix(),
             after_key: None,
             max_rows_per_shard: PARTITIONS as usize,
@@ -202,9 +208,9 @@ impl GroupManager {
     /// Looks up a region by name. An empty name means this node's region.
     pub fn region_or_local(&self, name: &str) -> Result<std::sync::Arc<RegionRow>, ApiError> {
         let (state, local) = (self.catalog().state(), self.host().local_origin().region);
-        let is_match =
+        let is_requested_region =
             |row: &RegionRow| if name.is_empty() { row.id == local } else { row.name.as_str() == name };
-        let region = state.regions().find(|row| is_match(row)).cloned();
+        let region = state.regions().find(|row| is_requested_region(row)).cloned();
         region.ok_or_else(|| {
             invalid(format!("region {name:?} does not exist; `meridian lag` lists the regions"))
         })
@@ -220,11 +226,11 @@ mod tests {
     fn highest_term_includes_unmirrored_deletion() {
         let deleted =
             RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term: Some(2) };
-        let replies = vec![
+        let region_statuses = vec![
             (RegionId(2), Ok(Some(deleted))),
             (RegionId(3), Ok(None)),
             (RegionId(4), Err(RegionUnreachable)),
         ];
-        assert_eq!(highest_term(&BTreeMap::new(), &replies), 2);
+        assert_eq!(highest_term(&BTreeMap::new(), &region_statuses), 2);
     }
 }

@@ -29,9 +29,9 @@ pub struct GroupManager {
 impl GroupManager {
     /// `max_bytes` limits the memory of all groups and queues that this node coordinates.
     pub fn new(gateway: Gateway, max_bytes: u64) -> Self {
-        let last_stored = LatestHlcs::new(gateway.host().clone(), gateway.catalog().clone());
+        let latest_hlcs = LatestHlcs::new(gateway.host().clone(), gateway.catalog().clone());
         let state = ManagerState {
-            coordinators: Coordinators::new(gateway.shared_clock(), last_stored, max_bytes),
+            coordinators: Coordinators::new(gateway.shared_clock(), latest_hlcs, max_bytes),
             catch_up_estimator: CatchUpEstimator::default(),
             transaction_log: TransactionLog::default(),
         };
@@ -39,7 +39,7 @@ impl GroupManager {
     }
 
     /// Returns a manager for the node's own work, which needs no permission and is not audited.
-    pub fn as_node(&self) -> Self {
+    pub fn with_node_identity(&self) -> Self {
         self.with_gateway(self.gateway.as_node())
     }
 

@@ -17,7 +17,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
 use meridian_reads::gather::GATHER_TIMEOUT;
-use meridian_reads::state_rows::RowQuery;
+use meridian_reads::state_rows::StateRowQuery;
 
 /// Number of group rows that fit into one message.
 const GROUP_ROWS_PER_PAGE: usize = 200;
@@ -35,12 +35,12 @@ pub(super) fn unprotect_hint(catalog: &Catalog, id: &GroupId, is_queue: bool, re
     )
 }
 
-/// Whether a later row of the same region, or of a global group, has replaced `row`.
-fn is_superseded(row: &GroupRecord, records: &[GroupRecord]) -> bool {
+/// Whether a newer group record, from the same region or of a global group, has replaced `record`.
+fn is_superseded(record: &GroupRecord, records: &[GroupRecord]) -> bool {
     records.iter().any(|other| {
-        let is_same_group = other.shard.origin.region == row.shard.origin.region
-            || other.stored.scope() == v1::GroupScope::Global;
-        is_same_group && other.rank() > row.rank()
+        let is_same_group = other.shard.origin.region == record.shard.origin.region
+            || other.stored_group.scope() == v1::GroupScope::Global;
+        is_same_group && other.precedence() > record.precedence()
     })
 }
 
@@ -58,9 +58,10 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
     for region in catalog.regions() {
         shards.extend(region.origins().flat_map(|origin| region.shards_of(origin)));
     }
-    let reads: Vec<_> = shards.into_iter().map(|shard| groups_in_shard(manager, stream, shard)).collect();
+    let shard_reads: Vec<_> =
+        shards.into_iter().map(|shard| groups_in_shard(manager, stream, shard)).collect();
     let mut groups: BTreeMap<GroupId, Vec<GroupRecord>> = BTreeMap::new();
-    for (id, record) in try_join_all(reads).await?.into_iter().flatten() {
+    for (id, record) in try_join_all(shard_reads).await?.into_iter().flatten() {
         groups.entry(id).or_default().push(record);
     }
     for (id, rows) in &groups {
@@ -68,13 +69,13 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
             let region = row.shard.origin.region;
             // Protection cannot be turned off in a region without nodes, so it is ignored there.
             let has_nodes = || catalog.nodes().any(|node| node.region == region);
-            if !row.stored.deletion_protection || is_superseded(row, rows) || !has_nodes() {
+            if !row.stored_group.deletion_protection || is_superseded(row, rows) || !has_nodes() {
                 continue;
             }
             if region == manager.host().local_origin().region
                 || !confirms_unprotected(manager, id, region).await
             {
-                let hint = unprotect_hint(&catalog, id, row.stored.queue.is_some(), region);
+                let hint = unprotect_hint(&catalog, id, row.stored_group.queue.is_some(), region);
                 let message = format!("cannot delete stream {}: its {hint}", stream.name);
                 return Err(ApiError::new(Reason::CatalogRefused, message).with("group", &id.name));
             }
@@ -89,7 +90,7 @@ async fn groups_in_shard(
     stream: &StreamRow,
     shard: ShardId,
 ) -> Result<Vec<(GroupId, GroupRecord)>, ApiError> {
-    let mut query = RowQuery {
+    let mut query = StateRowQuery {
         key_prefix: tenant_groups_prefix(stream.tenant),
         after_key: None,
         max_rows_per_shard: GROUP_ROWS_PER_PAGE,
@@ -109,18 +110,19 @@ async fn groups_in_shard(
         };
         groups.extend(rows.iter().filter_map(|row| {
             let id = GroupId::from_group_key(&row.key).filter(|id| id.stream == stream.id)?;
-            Some((id, GroupRecord { shard, stored: decode_group(&row.value)? }))
+            Some((id, GroupRecord { shard, stored_group: decode_group(&row.value)? }))
         }));
         let Some(last_row) = rows.get(GROUP_ROWS_PER_PAGE - 1) else { return Ok(groups) };
         query.after_key = Some(last_row.key.to_vec());
     }
 }
 
-/// Returns whether another region confirms that its group is deleted or no longer protected. The mirror of its log may
-/// not show that yet.
+/// Asks `region` directly whether its group is deleted or no longer protected, because the local mirror of that
+/// region's log may lag.
 async fn confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
-    let replies = manager.query_group_statuses(id, false).await;
-    let Some((_, Ok(reply))) = replies.into_iter().find(|(replying_region, _)| *replying_region == region)
+    let region_statuses = manager.query_group_statuses(id, false).await;
+    let Some((_, Ok(reply))) =
+        region_statuses.into_iter().find(|(replying_region, _)| *replying_region == region)
     else {
         return false;
     };

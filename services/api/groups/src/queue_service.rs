@@ -36,25 +36,32 @@ const MAX_ID_BYTES: usize = 64;
 pub struct QueueApi(pub GroupManager);
 
 impl QueueApi {
-    async fn resolve(&self, stream: Option<&v1::StreamRef>, queue: &str) -> Result<ResolvedGroup, ApiError> {
+    async fn resolve_queue(
+        &self,
+        stream: Option<&v1::StreamRef>,
+        queue: &str,
+    ) -> Result<ResolvedGroup, ApiError> {
         self.0.check_ready()?;
-        let resolved = GroupApi(self.0.clone()).resolve(stream, queue).await?;
-        if resolved.row.tenant == TenantId::SYSTEM {
+        let resolved = GroupApi(self.0.clone()).resolve_group(stream, queue).await?;
+        if resolved.stream_row.tenant == TenantId::SYSTEM {
             let message = format!(
                 "cannot create a queue on system stream {}: clients cannot write dead letters to the \
                  system tenant; use a consumer group",
-                resolved.row.name
+                resolved.stream_row.name
             );
             return Err(invalid(message));
         }
         Ok(resolved)
     }
 
-    async fn put(&self, mut request: v1::PutQueueRequest) -> Result<v1::PutQueueResponse, ApiError> {
-        let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
+    async fn handle_put(&self, mut request: v1::PutQueueRequest) -> Result<v1::PutQueueResponse, ApiError> {
+        let ResolvedGroup { id, stream_row } =
+            self.resolve_queue(request.stream.as_ref(), &request.group).await?;
         let mut requested_settings = request.settings.take().unwrap_or_default();
-        let (mut default_name, legacy_name) =
-            (default_dead_letter_stream(&row.name, &id.name), legacy_dead_letter_stream(&row.name, &id.name));
+        let (mut default_name, legacy_name) = (
+            default_dead_letter_stream(&stream_row.name, &id.name),
+            legacy_dead_letter_stream(&stream_row.name, &id.name),
+        );
         if legacy_name != default_name
             && self
                 .find_queue(&id)
@@ -68,9 +75,10 @@ impl QueueApi {
             }
             default_name = legacy_name;
         }
-        let settings = resolve(requested_settings, &row.name, &id.name).map_err(invalid)?;
-        if settings.dead_letters != default_name || exposes_dead_letters(&self.0, &row, &default_name) {
-            self.authorize_dead_letters(&row, &settings.dead_letters)?;
+        let settings = resolve(requested_settings, &stream_row.name, &id.name).map_err(invalid)?;
+        if settings.dead_letters != default_name || exposes_dead_letters(&self.0, &stream_row, &default_name)
+        {
+            self.authorize_dead_letters(&stream_row, &settings.dead_letters)?;
         }
         let from = match request.start_cursor.take() {
             Some(_) if request.start_latest => {
@@ -79,10 +87,11 @@ impl QueueApi {
             Some(cursor) => Some(From::Cursor(cursor)),
             None => request.start_latest.then(|| From::Latest(v1::Latest {})),
         };
-        let start = GroupApi(self.0.clone()).start_cursor(&row, Some(&v1::GroupStart { from })).await?;
+        let start_cursor =
+            GroupApi(self.0.clone()).start_cursor(&stream_row, Some(&v1::GroupStart { from })).await?;
         self.0.gateway().raise_feature_level(FeatureLevel::Groups).await?;
         let request = v1::PutQueueRequest { settings: Some(settings), ..request };
-        match self.0.call_coordinator(&id, start, Ask::PutQueue(request)).await? {
+        match self.0.call_coordinator(&id, start_cursor, Ask::PutQueue(request)).await? {
             Answer::PutQueue(response) => Ok(response),
             other => Err(unexpected_response(&other)),
         }
@@ -112,7 +121,8 @@ impl QueueApi {
             None if region.is_empty() => {
                 let same_name_groups = self.0.same_name_groups(id).await?;
                 let state = self.0.catalog().state();
-                let queues = same_name_groups.iter().filter(|(_, record)| record.stored.queue.is_some());
+                let queues =
+                    same_name_groups.iter().filter(|(_, record)| record.stored_group.queue.is_some());
                 let mut regions = queues.filter_map(|(region, _)| state.region(*region));
                 let Some(queue_region) = regions.next() else { return Ok(()) };
                 queue_region.name.to_string()
@@ -157,9 +167,9 @@ impl QueueApi {
             return Err(invalid(message));
         }
         if request.worker_id.len() > MAX_ID_BYTES {
-            let bytes = request.worker_id.len();
+            let worker_id_bytes = request.worker_id.len();
             return Err(invalid(format!(
-                "worker_id is too long: {bytes} bytes, and the limit is {MAX_ID_BYTES}"
+                "worker_id is too long: {worker_id_bytes} bytes, and the limit is {MAX_ID_BYTES}"
             )));
         }
         if request.max_events as usize > MAX_EVENTS_PER_REQUEST {
@@ -177,7 +187,7 @@ impl QueueApi {
         if request.lease_ms > 0 {
             check_lease(request.lease_ms, "lease_ms").map_err(invalid)?;
         }
-        let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
         Box::pin(self.check_region(&id, &request.region, request.failed_over)).await?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
@@ -188,8 +198,13 @@ impl QueueApi {
         match self.0.call_coordinator(&id, Vec::new(), Ask::Receive(request)).await? {
             Answer::Received(response) => {
                 let events = response.events.iter().filter_map(|leased| leased.event.as_ref());
-                let requests = u64::from(!response.events.is_empty());
-                meter_read(self.0.gateway(), (id.tenant, id.stream), events.map(event_size).sum(), requests);
+                let metered_requests = u64::from(!response.events.is_empty());
+                meter_read(
+                    self.0.gateway(),
+                    (id.tenant, id.stream),
+                    events.map(event_size).sum(),
+                    metered_requests,
+                );
                 Ok(v1::ReceiveResponse { region: self.0.local_node().region.to_string(), ..response })
             }
             other => Err(unexpected_response(&other)),
@@ -198,12 +213,12 @@ impl QueueApi {
 
     async fn handle_settle(&self, request: v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
         if request.settlements.len() > MAX_EVENTS_PER_REQUEST {
-            let count = request.settlements.len();
+            let settlement_count = request.settlements.len();
             return Err(invalid(format!(
-                "too many events in one Settle request: {count} events, and the limit is {MAX_EVENTS_PER_REQUEST}"
+                "too many events in one Settle request: {settlement_count} events, and the limit is {MAX_EVENTS_PER_REQUEST}"
             )));
         }
-        let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
         Box::pin(self.check_region(&id, &request.region, false)).await?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Settle(request)).await? {
@@ -212,11 +227,11 @@ impl QueueApi {
         }
     }
 
-    async fn look_up(
+    async fn look_up_event(
         &self,
         request: v1::GetQueuedEventRequest,
     ) -> Result<v1::GetQueuedEventResponse, ApiError> {
-        let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::QueuedEvent(request)).await? {
             Answer::QueuedEvent(response) => Ok(response),
             other => Err(unexpected_response(&other)),
@@ -230,7 +245,7 @@ impl QueueApi {
                 "call_id is too long: {bytes} bytes, and the limit is {MAX_ID_BYTES}"
             )));
         }
-        let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Redrive(request)).await? {
             Answer::Redriven(response) => Ok(response),
@@ -241,9 +256,10 @@ impl QueueApi {
 
 /// Returns the total size of an event's key, value and headers.
 fn event_size(event: &v1::StoredEvent) -> u64 {
-    let length = |part: &Option<bytes::Bytes>| part.as_ref().map_or(0, bytes::Bytes::len);
-    let headers: usize = event.headers.iter().map(|header| header.key.len() + length(&header.value)).sum();
-    (length(&event.key) + length(&event.value) + headers) as u64
+    let byte_len = |part: &Option<bytes::Bytes>| part.as_ref().map_or(0, bytes::Bytes::len);
+    let header_bytes: usize =
+        event.headers.iter().map(|header| header.key.len() + byte_len(&header.value)).sum();
+    (byte_len(&event.key) + byte_len(&event.value) + header_bytes) as u64
 }
 
 #[tonic::async_trait]
@@ -252,7 +268,7 @@ impl v1::queue_service_server::QueueService for QueueApi {
         &self,
         request: Request<v1::PutQueueRequest>,
     ) -> Result<Response<v1::PutQueueResponse>, Status> {
-        self.0.gateway().respond(self.put(request.into_inner()).await)
+        self.0.gateway().respond(self.handle_put(request.into_inner()).await)
     }
 
     async fn receive(
@@ -289,7 +305,7 @@ impl v1::queue_service_server::QueueService for QueueApi {
         &self,
         request: Request<v1::GetQueuedEventRequest>,
     ) -> Result<Response<v1::GetQueuedEventResponse>, Status> {
-        self.0.gateway().respond(self.look_up(request.into_inner()).await)
+        self.0.gateway().respond(self.look_up_event(request.into_inner()).await)
     }
 
     async fn redrive(

@@ -137,14 +137,14 @@ impl GroupManager {
 
     /// Waits, up to a timeout, until the other regions have seen a global group. Until then, a member there would
     /// create a regional group.
-    pub(crate) async fn until_group_propagated(&self, id: &GroupId) {
+    pub(crate) async fn wait_for_group_propagation(&self, id: &GroupId) {
         let deadline = Instant::now() + PROPAGATION_TIMEOUT;
-        let waits = self.other_regions().into_iter().map(|region| async move {
+        let region_waits = self.other_regions().into_iter().map(|region| async move {
             while self.group_status_in(region, id).await.is_none() && Instant::now() < deadline {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         });
-        join_all(waits).await;
+        join_all(region_waits).await;
     }
 
     /// Returns the other regions that have nodes. An empty region would never respond.
@@ -266,6 +266,9 @@ fn into_result(response: v1::AskGroupResponse) -> Result<Answer, ApiError> {
     match response.answer {
         Some(Answer::Error(error)) => Err(ApiError::from_message(&error)),
         Some(response) => Ok(response),
-        None => Err(ApiError::new(Reason::Internal, "internal error: the group coordinator returned an empty response")),
+        None => Err(ApiError::new(
+            Reason::Internal,
+            "internal error: the group coordinator returned an empty response",
+        )),
     }
 }

@@ -23,9 +23,9 @@ pub(crate) async fn put_settings(
     }
     check_tries(settings.max_tries, "max_tries").map_err(invalid)?;
     gateway.raise_feature_level(FeatureLevel::V0_3).await?;
-    let row = v1::CatalogShareGroup { tenant_id: tenant.0, settings: Some(settings) };
-    let outcome = gateway.commit_change(Change::PutShareGroup(row)).await?;
-    Ok(v1::PutShareGroupSettingsResponse { changed: outcome == Outcome::ShareGroupStored(true) })
+    let catalog_entry = v1::CatalogShareGroup { tenant_id: tenant.0, settings: Some(settings) };
+    let commit_outcome = gateway.commit_change(Change::PutShareGroup(catalog_entry)).await?;
+    Ok(v1::PutShareGroupSettingsResponse { changed: commit_outcome == Outcome::ShareGroupStored(true) })
 }
 
 /// Serves `ListShareGroupSettings`.
@@ -35,8 +35,10 @@ pub(crate) fn list_settings(
 ) -> Result<v1::ListShareGroupSettingsResponse, ApiError> {
     let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
     let catalog = gateway.catalog().state();
-    let rows = catalog.share_groups().of_tenant(tenant);
-    let settings =
-        rows.filter(|row| request.group.is_empty() || row.group == request.group).cloned().collect();
+    let catalog_entries = catalog.share_groups().of_tenant(tenant);
+    let settings = catalog_entries
+        .filter(|row| request.group.is_empty() || row.group == request.group)
+        .cloned()
+        .collect();
     Ok(v1::ListShareGroupSettingsResponse { settings })
 }

@@ -118,8 +118,8 @@ mod tests {
     async fn deduplicates_and_limits_lines_per_window() {
         let log = TransactionLog::default();
         assert!(log.should_log("a", "late") && log.should_log("a", "fenced") && !log.should_log("a", "late"));
-        let others = (0..MAX_LINES_PER_WINDOW).filter(|id| log.should_log(&id.to_string(), "late"));
-        assert_eq!(others.count(), MAX_LINES_PER_WINDOW - 2);
+        let logged_ids = (0..MAX_LINES_PER_WINDOW).filter(|id| log.should_log(&id.to_string(), "late"));
+        assert_eq!(logged_ids.count(), MAX_LINES_PER_WINDOW - 2);
         tokio::time::advance(LOG_DEDUP_WINDOW).await;
         assert!(log.should_log("a", "late"));
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_access::{Proof, Signature};
+use meridian_access::{ScramProof, Signature};
 use meridian_batch::Codec;
 use meridian_types::{
     Lane, NodeId, Offset, Origin, Partition, RegionName, StreamId, StreamName, TenantName, Timestamp,
@@ -20,7 +20,7 @@ pub struct Peer {
     /// The client's socket address.
     pub address: SocketAddr,
     /// The identity in the client's TLS certificate, if it presented one.
-    pub certificate: Option<String>,
+    pub certificate_identity: Option<String>,
 }
 
 /// The credentials that a client presents.
@@ -46,7 +46,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// UNAUTHENTICATED if the proof is invalid.
-    fn authenticate_scram(&self, peer: &Peer, proof: &Proof) -> Result<(Self::Caller, Signature), ApiError>;
+    fn authenticate_scram(
+        &self,
+        peer: &Peer,
+        scram_proof: &ScramProof,
+    ) -> Result<(Self::Caller, Signature), ApiError>;
 }
 
 /// Backend operations on behalf of one client. Every operation checks the client's permissions.
@@ -69,9 +73,9 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// Returns only the names of the visible streams, which is cheaper than [`Caller::streams`].
     fn stream_names(&self) -> StreamNames;
 
-    /// Returns an identifier of the set of streams that the client may see. Equal values mean equal sets, across time
-    /// and clients.
-    fn view_key(&self) -> ViewKey;
+    /// Returns a key for the set of streams that the client may see. Equal keys mean equal sets, even for different
+    /// clients or at different times.
+    fn visibility_key(&self) -> StreamVisibilityKey;
 
     /// Looks up a stream by name. A name unknown to this node is checked again with the catalog.
     ///
@@ -116,11 +120,12 @@ pub trait Caller: Clone + Send + Sync + 'static {
         &self,
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
-    ) -> impl Future<Output = Result<Vec<Extent>, ApiError>> + Send;
+    ) -> impl Future<Output = Result<Vec<LaneOffsets>, ApiError>> + Send;
 
-    /// Returns a lower bound for the first batch of a lane with a timestamp of at least `time`, or without `time`, for
-    /// the batch with the highest timestamp. The bound is exact unless that batch was dropped. Returns `None` if there
-    /// never was such a batch.
+    /// Returns the offset of the lane's first batch with a timestamp of at least `time`. Without `time`, finds the
+    /// batch with the highest timestamp.
+    ///
+    /// If the batch was deleted, the offset is only a lower bound. Returns `None` if no such batch ever existed.
     fn offset_at(
         &self,
         lane: Lane,
@@ -138,12 +143,12 @@ pub trait Caller: Clone + Send + Sync + 'static {
     fn wait_for_events(&self, lanes: &[ReadRequest]) -> impl Future<Output = ()> + Send;
 
     /// Returns how long the client must pause requests in this direction because it is over a quota.
-    fn throttle_time(&self, _direction: Direction) -> Duration {
+    fn throttle_time(&self, _direction: QuotaDirection) -> Duration {
         Duration::ZERO
     }
 
     /// Resolves once the client's quotas allow its next request in this direction to be read.
-    fn wait_for_quota(&self, _direction: Direction) -> impl Future<Output = ()> + Send {
+    fn wait_for_quota(&self, _direction: QuotaDirection) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 
@@ -181,12 +186,12 @@ pub trait Caller: Clone + Send + Sync + 'static {
 
 /// The direction in which a request moves events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
+pub enum QuotaDirection {
     Produce,
     Fetch,
 }
 
-impl Direction {
+impl QuotaDirection {
     /// Returns the `throttle_time_ms` for a response to `caller`.
     pub(crate) fn throttle_ms(self, caller: &impl Caller) -> i32 {
         i32::try_from(caller.throttle_time(self).as_millis()).unwrap_or(i32::MAX)
@@ -223,7 +228,7 @@ pub struct StreamNames {
 
 /// Identifies a set of visible streams. Clients with equal keys see the same streams.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ViewKey {
+pub struct StreamVisibilityKey {
     /// The client's principal. Empty if authentication is off.
     pub principal: String,
     /// Increases with every change to streams, regions or grants, and with some unrelated changes.
@@ -245,13 +250,14 @@ pub struct StreamView {
     pub id: StreamId,
     pub name: StreamName,
     /// The number of partitions.
-    pub partitions: u32,
-    /// Origins of the stream's lanes: this region first, then the others by name, then incarnations that a restore has closed.
+    pub partition_count: u32,
+    /// The regions that write the stream's lanes: this region first, then the others by name, then the earlier
+    /// incarnations of restored regions.
     pub writer_regions: Vec<WriterRegion>,
     /// The current leader of each partition, if it has one.
-    pub leaders: Vec<Option<NodeId>>,
+    pub partition_leaders: Vec<Option<NodeId>>,
     /// Rules that the topic configuration imposes on Kafka producers.
-    pub rules: TopicRules,
+    pub topic_rules: TopicRules,
 }
 
 /// The topic settings that apply to each produced batch. See [`topic_rules`](crate::topic_rules).
@@ -296,9 +302,9 @@ pub struct PublishRequest {
     pub batch: Bytes,
     /// The client's request timeout.
     pub timeout: Duration,
-    /// Fail with DURABILITY_UNAVAILABLE unless the stream's `min_regions` have the batch in time. The error has the detail `offset` if
-    /// the batch was appended.
-    pub require_regions: bool,
+    /// Whether to fail with DURABILITY_UNAVAILABLE if the batch does not reach the stream's `min_regions` regions in
+    /// time. If the batch was appended, the error has an `offset` detail.
+    pub require_min_regions: bool,
 }
 
 /// The result of a successful publish.
@@ -307,23 +313,23 @@ pub struct PublishResult {
     /// The offset of the batch's first event.
     pub base_offset: Offset,
     /// A lower bound for the lane's start offset, obtained without reading the index.
-    pub log_start: Offset,
+    pub log_start_offset: Offset,
 }
 
 /// The range of a lane that this region stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Extent {
+pub struct LaneOffsets {
     pub lane: Lane,
     /// The first retained offset.
-    pub start: Offset,
+    pub start_offset: Offset,
     /// The offset after the last event.
-    pub end: Offset,
+    pub end_offset: Offset,
     /// The first offset of the oldest open transaction, or `end` if there is none.
     pub stable_offset: Offset,
     /// The first offset at or after the requested time. `None` if no event is that recent.
     pub offset_at_time: Option<Offset>,
     /// Total size of the batches that this region retains.
-    pub bytes: u64,
+    pub retained_bytes: u64,
 }
 
 /// A request to read part of a lane.
@@ -331,7 +337,7 @@ pub struct Extent {
 pub struct ReadRequest {
     pub lane: Lane,
     /// The first offset to read.
-    pub from: Offset,
+    pub from_offset: Offset,
     /// Approximate size limit. The first batch is returned even if it is larger. 0 returns only the lane's offsets.
     pub max_bytes: usize,
     /// Whether to stop at the first open transaction.
@@ -343,11 +349,12 @@ pub struct ReadRequest {
 pub struct ReadResult {
     /// Consecutive stored batches. The first may start before the requested offset.
     pub batches: Vec<Bytes>,
-    /// The first retained offset. If it is after the requested one, the offsets in between are not available anywhere.
-    pub start: Offset,
+    /// The first retained offset. If the requested offset is lower, the events between the two are not available
+    /// anywhere.
+    pub start_offset: Offset,
     /// The offset after the lane's last event.
-    pub end: Offset,
-    /// The first offset of the oldest open transaction, or `end` if there is none.
+    pub end_offset: Offset,
+    /// The first offset of the oldest open transaction, or `end_offset` if there is none.
     pub stable_offset: Offset,
     /// The base offsets of the batches whose transactions were not committed.
     pub aborted_offsets: Vec<Offset>,

@@ -161,9 +161,10 @@ mod tests {
     #[test]
     fn handles_exactly_the_advertised_apis() {
         // The listener handles these APIs itself, because they precede authentication.
-        let pre_auth = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::SaslAuthenticate];
-        let handled: BTreeSet<i16> = HANDLED.iter().chain(&pre_auth).map(|key| *key as i16).collect();
-        let keys: BTreeSet<i16> = api_versions().api_keys.iter().map(|api| api.api_key).collect();
-        assert_eq!(handled, keys);
+        let pre_auth_apis = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::SaslAuthenticate];
+        let handled_keys: BTreeSet<i16> =
+            HANDLED.iter().chain(&pre_auth_apis).map(|key| *key as i16).collect();
+        let advertised_keys: BTreeSet<i16> = api_versions().api_keys.iter().map(|api| api.api_key).collect();
+        assert_eq!(handled_keys, advertised_keys);
     }
 }

@@ -87,12 +87,12 @@ mod tests {
     #[test]
     fn only_recoverable_errors_are_retriable() {
         // Clients need more than a retry to recover from these errors, such as a different name.
-        let excluded = [Reason::StreamNotFound, Reason::TenantNotFound, Reason::NoSuchPartition];
-        let recoverable =
+        let non_retriable_reasons = [Reason::StreamNotFound, Reason::TenantNotFound, Reason::NoSuchPartition];
+        let recoverable_reasons =
             [Reason::PartitionsChanged, Reason::StreamRecreated, Reason::VersionConflict, Reason::Damaged];
-        for &reason in Reason::ALL.iter().filter(|reason| !excluded.contains(reason)) {
+        for &reason in Reason::ALL.iter().filter(|reason| !non_retriable_reasons.contains(reason)) {
             let api_error = ApiError::new(reason, "");
-            let is_retriable = reason.is_passing() || recoverable.contains(&reason);
+            let is_retriable = reason.is_passing() || recoverable_reasons.contains(&reason);
             assert_eq!(error(&api_error).is_retriable(), is_retriable, "{reason}");
             assert_eq!(group_error(&api_error).is_retriable(), is_retriable, "{reason} of a group");
         }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_access::{Proof, Salt, Signature, Verifiers};
+use meridian_access::{Salt, ScramProof, Signature, Verifiers};
 use meridian_batch::{BatchBuilder, BatchView, Codec, Event, Limits, accept, decode, stamped};
 use meridian_types::{
     Lane, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, RegionName, StreamId, StreamName,
@@ -18,8 +18,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::backend::{
-    Backend, Broker, Caller, ClusterInfo, Credentials, Direction, Extent, Peer, PublishRequest,
-    PublishResult, ReadRequest, ReadResult, StreamNames, StreamView, TopicRules, ViewKey, WriterRegion,
+    Backend, Broker, Caller, ClusterInfo, Credentials, LaneOffsets, Peer, PublishRequest, PublishResult,
+    QuotaDirection, ReadRequest, ReadResult, StreamNames, StreamView, StreamVisibilityKey, TopicRules,
+    WriterRegion,
 };
 
 /// Origin of region `us`.
@@ -54,7 +55,7 @@ struct FakeState {
     api_key: Option<String>,
     is_revoked: AtomicBool,
     cluster: Mutex<FakeCluster>,
-    appended: Notify,
+    batch_appended: Notify,
 }
 
 #[derive(Default)]
@@ -73,10 +74,10 @@ struct FakeCluster {
 
 #[derive(Default)]
 struct FakeLaneLog {
-    start: Offset,
+    start_offset: Offset,
     batches: Vec<(Offset, Bytes)>,
-    end: Offset,
-    transactions: Vec<(v1::stalled_transaction::State, Offset)>,
+    end_offset: Offset,
+    stalled_transactions: Vec<(v1::stalled_transaction::State, Offset)>,
 }
 
 impl FakeBackend {
@@ -86,7 +87,7 @@ impl FakeBackend {
     }
 
     /// Revokes the key for clients that have already authenticated.
-    pub fn revoke(&self) {
+    pub fn revoke_key(&self) {
         self.0.is_revoked.store(true, Ordering::Relaxed);
     }
 
@@ -96,21 +97,21 @@ impl FakeBackend {
     }
 
     /// Creates a stream, or recreates it with a new id.
-    pub fn create_stream(&self, name: &str, partitions: u32) -> Arc<StreamView> {
+    pub fn create_stream(&self, name: &str, partition_count: u32) -> Arc<StreamView> {
         let mut cluster = self.0.cluster.lock();
         let region = |name: &str| RegionName::new(name).unwrap();
         let stream = Arc::new(StreamView {
             id: StreamId(cluster.lanes.len() as u64 + 1),
             name: StreamName::new(name).unwrap(),
-            partitions,
+            partition_count,
             writer_regions: vec![
                 WriterRegion { region: region("us"), origin: LOCAL_ORIGIN, is_closed: false },
                 WriterRegion { region: region("eu"), origin: REMOTE_ORIGIN, is_closed: false },
             ],
-            leaders: vec![Some(LOCAL_NODE); partitions as usize],
-            rules: TopicRules::default(),
+            partition_leaders: vec![Some(LOCAL_NODE); partition_count as usize],
+            topic_rules: TopicRules::default(),
         });
-        for partition in (0..partitions).map(Partition) {
+        for partition in (0..partition_count).map(Partition) {
             for origin in [LOCAL_ORIGIN, REMOTE_ORIGIN] {
                 cluster.lanes.insert(Lane { stream: stream.id, partition, origin }, FakeLaneLog::default());
             }
@@ -120,8 +121,8 @@ impl FakeBackend {
     }
 
     /// Gives a stream's topic `cleanup.policy=compact`.
-    pub fn compact(&self, name: &str) {
-        Arc::make_mut(self.0.cluster.lock().streams.get_mut(name).unwrap()).rules.is_compacted = true;
+    pub fn enable_compaction(&self, name: &str) {
+        Arc::make_mut(self.0.cluster.lock().streams.get_mut(name).unwrap()).topic_rules.is_compacted = true;
     }
 
     /// Appends a batch to a lane of any region.
@@ -132,11 +133,11 @@ impl FakeBackend {
         let mut cluster = self.0.cluster.lock();
         let log =
             cluster.lanes.get_mut(&lane).ok_or_else(|| ApiError::new(Reason::NoSuchPartition, "no lane"))?;
-        let first_offset = log.end;
+        let first_offset = log.end_offset;
         log.batches.push((first_offset, stamped(batch, first_offset, LogEpoch(1))));
-        log.end = first_offset.plus(info.events.into());
+        log.end_offset = first_offset.plus(info.events.into());
         drop(cluster);
-        self.0.appended.notify_waiters();
+        self.0.batch_appended.notify_waiters();
         Ok(first_offset)
     }
 
@@ -144,7 +145,7 @@ impl FakeBackend {
     pub fn trim(&self, lane: Lane, to: Offset) {
         let mut cluster = self.0.cluster.lock();
         let log = cluster.lanes.get_mut(&lane).unwrap();
-        log.start = to;
+        log.start_offset = to;
         log.batches.retain(|(first_offset, batch)| end_offset(*first_offset, batch) > to);
     }
 
@@ -155,7 +156,8 @@ impl FakeBackend {
         state: v1::stalled_transaction::State,
         first_offset: Offset,
     ) {
-        self.0.cluster.lock().lanes.get_mut(&lane).unwrap().transactions = vec![(state, first_offset)];
+        self.0.cluster.lock().lanes.get_mut(&lane).unwrap().stalled_transactions =
+            vec![(state, first_offset)];
     }
 
     /// Sets the handler of an RPC.
@@ -215,9 +217,10 @@ impl Backend for FakeBackend {
         }
     }
 
-    fn authenticate_scram(&self, _: &Peer, proof: &Proof) -> Result<(FakeCaller, Signature), ApiError> {
-        let check = |key| Verifiers::new(key, Salt::for_principal(&proof.principal)).verify_proof(proof);
-        let signature = self.0.api_key.as_deref().and_then(check);
+    fn authenticate_scram(&self, _: &Peer, proof: &ScramProof) -> Result<(FakeCaller, Signature), ApiError> {
+        let verify_with_key =
+            |key| Verifiers::new(key, Salt::for_principal(&proof.principal)).verify_proof(proof);
+        let signature = self.0.api_key.as_deref().and_then(verify_with_key);
         let signature =
             signature.ok_or_else(|| ApiError::new(Reason::Unauthenticated, "that is not the key"))?;
         Ok((self.caller(), signature))
@@ -257,15 +260,17 @@ impl FakeCaller {
 }
 
 impl Caller for FakeCaller {
-    fn throttle_time(&self, direction: Direction) -> Duration {
-        let until = self.0.cluster.lock().throttled_until.filter(|_| direction == Direction::Fetch);
-        until.map_or(Duration::ZERO, |until| until - tokio::time::Instant::now())
+    fn throttle_time(&self, direction: QuotaDirection) -> Duration {
+        let throttled_until =
+            self.0.cluster.lock().throttled_until.filter(|_| direction == QuotaDirection::Fetch);
+        throttled_until
+            .map_or(Duration::ZERO, |throttled_until| throttled_until - tokio::time::Instant::now())
     }
 
-    async fn wait_for_quota(&self, direction: Direction) {
-        let wait = self.throttle_time(direction);
-        if !wait.is_zero() {
-            tokio::time::sleep(wait).await;
+    async fn wait_for_quota(&self, direction: QuotaDirection) {
+        let throttle_time = self.throttle_time(direction);
+        if !throttle_time.is_zero() {
+            tokio::time::sleep(throttle_time).await;
         }
     }
 
@@ -307,9 +312,9 @@ impl Caller for FakeCaller {
         StreamNames { streams, other_regions: vec![RegionName::new("eu").unwrap()] }
     }
 
-    fn view_key(&self) -> ViewKey {
+    fn visibility_key(&self) -> StreamVisibilityKey {
         // Every new stream adds lanes, so the lane count serves as a revision.
-        ViewKey { principal: String::new(), revision: self.0.cluster.lock().lanes.len() as u64 }
+        StreamVisibilityKey { principal: String::new(), revision: self.0.cluster.lock().lanes.len() as u64 }
     }
 
     async fn stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
@@ -320,8 +325,8 @@ impl Caller for FakeCaller {
     async fn publish(&self, batch: PublishRequest) -> Result<PublishResult, ApiError> {
         let lane = Lane { stream: batch.stream.id, partition: batch.partition, origin: LOCAL_ORIGIN };
         let base_offset = FakeBackend(self.0.clone()).append(lane, batch.batch)?;
-        let log_start = self.0.cluster.lock().lanes[&lane].start;
-        Ok(PublishResult { base_offset, log_start })
+        let log_start_offset = self.0.cluster.lock().lanes[&lane].start_offset;
+        Ok(PublishResult { base_offset, log_start_offset })
     }
 
     fn can_publish(&self, _: StreamId) -> bool {
@@ -344,23 +349,23 @@ impl Caller for FakeCaller {
         &self,
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
-    ) -> Result<Vec<Extent>, ApiError> {
+    ) -> Result<Vec<LaneOffsets>, ApiError> {
         let cluster = self.0.cluster.lock();
         let lanes = cluster.lanes.iter().filter(|(lane, _)| lane.stream == stream.id);
-        let mut extents: Vec<Extent> = lanes
+        let mut extents: Vec<LaneOffsets> = lanes
             .map(|(lane, log)| {
                 let records =
                     log.batches.iter().flat_map(|(_, batch)| decode(batch.clone(), &Limits::DEFAULT));
-                let mut retained = records.flatten().filter(|record| record.offset >= log.start);
+                let mut retained = records.flatten().filter(|record| record.offset >= log.start_offset);
                 let record_at_time =
                     since.and_then(|since| retained.find(|record| record.event.timestamp >= since));
-                Extent {
+                LaneOffsets {
                     lane: *lane,
-                    start: log.start,
-                    end: log.end,
-                    stable_offset: log.end,
+                    start_offset: log.start_offset,
+                    end_offset: log.end_offset,
+                    stable_offset: log.end_offset,
                     offset_at_time: record_at_time.map(|record| record.offset),
-                    bytes: log.batches.iter().map(|(_, batch)| batch.len() as u64).sum(),
+                    retained_bytes: log.batches.iter().map(|(_, batch)| batch.len() as u64).sum(),
                 }
             })
             .collect();
@@ -371,15 +376,15 @@ impl Caller for FakeCaller {
     async fn offset_at(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
         let cluster = self.0.cluster.lock();
         let log = &cluster.lanes[&lane];
-        let times = || {
+        let batch_timestamps = || {
             log.batches
                 .iter()
                 .map(|(first_offset, batch)| (*first_offset, BatchView::new(batch).unwrap().max_timestamp()))
         };
-        let max_timestamp = times().map(|(_, time)| time).max().unwrap_or_default();
-        let target = time.map_or(max_timestamp, |time| time.0.cast_signed());
-        let matching_batch = times().find(|(_, time)| *time >= target);
-        Ok(matching_batch.map(|(first_offset, _)| first_offset.max(log.start)))
+        let max_timestamp = batch_timestamps().map(|(_, time)| time).max().unwrap_or_default();
+        let target_timestamp = time.map_or(max_timestamp, |time| time.0.cast_signed());
+        let matching_batch = batch_timestamps().find(|(_, time)| *time >= target_timestamp);
+        Ok(matching_batch.map(|(first_offset, _)| first_offset.max(log.start_offset)))
     }
 
     async fn producers(&self, _: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
@@ -393,7 +398,7 @@ impl Caller for FakeCaller {
             let log = log.ok_or_else(|| ApiError::new(Reason::NoSuchPartition, "no lane"))?;
             let (mut batches, mut remaining_bytes) = (Vec::new(), request.max_bytes);
             for (first_offset, batch) in &log.batches {
-                if end_offset(*first_offset, batch) <= request.from {
+                if end_offset(*first_offset, batch) <= request.from_offset {
                     continue;
                 }
                 if request.max_bytes == 0 || !batches.is_empty() && batch.len() > remaining_bytes {
@@ -404,11 +409,11 @@ impl Caller for FakeCaller {
             }
             Ok(ReadResult {
                 batches,
-                start: log.start,
-                end: log.end,
-                stable_offset: log.end,
+                start_offset: log.start_offset,
+                end_offset: log.end_offset,
+                stable_offset: log.end_offset,
                 aborted_offsets: Vec::new(),
-                stalled_transactions: log.transactions.clone(),
+                stalled_transactions: log.stalled_transactions.clone(),
                 memory_guard: Box::new(()),
             })
         };
@@ -417,11 +422,16 @@ impl Caller for FakeCaller {
 
     async fn wait_for_events(&self, lanes: &[ReadRequest]) {
         loop {
-            let appended = self.0.appended.notified();
+            let appended = self.0.batch_appended.notified();
             tokio::pin!(appended);
             appended.as_mut().enable();
             let has_more = |request: &ReadRequest| {
-                self.0.cluster.lock().lanes.get(&request.lane).is_some_and(|log| log.end > request.from)
+                self.0
+                    .cluster
+                    .lock()
+                    .lanes
+                    .get(&request.lane)
+                    .is_some_and(|log| log.end_offset > request.from_offset)
             };
             if lanes.iter().any(has_more) {
                 return;
@@ -447,7 +457,7 @@ mod tests {
         let (caller, stream) = (backend.caller(), backend.create_stream("orders", 1));
         let lane = Lane { stream: stream.id, partition: Partition(0), origin: LOCAL_ORIGIN };
         let read_request =
-            |from| ReadRequest { lane, from: Offset(from), max_bytes: 1, read_committed: false };
+            |from| ReadRequest { lane, from_offset: Offset(from), max_bytes: 1, read_committed: false };
         let publish = |values: &[&str]| {
             let timeout = std::time::Duration::ZERO;
             caller.publish(PublishRequest {
@@ -455,7 +465,7 @@ mod tests {
                 partition: Partition(0),
                 batch: batch(values),
                 timeout,
-                require_regions: false,
+                require_min_regions: false,
             })
         };
         assert_eq!(publish(&["a", "b"]).await.unwrap().base_offset, Offset(0));
@@ -467,16 +477,16 @@ mod tests {
         assert_eq!(result, [1, 0]);
         backend.trim(lane, Offset(1));
         let extents = caller.extents(&stream, Some(Timestamp(2))).await.unwrap();
-        let bytes = (batch(&["a", "b"]).len() + batch(&["c"]).len()) as u64;
+        let retained_bytes = (batch(&["a", "b"]).len() + batch(&["c"]).len()) as u64;
         assert_eq!(
             extents[0],
-            Extent {
+            LaneOffsets {
                 lane,
-                start: Offset(1),
-                end: Offset(3),
+                start_offset: Offset(1),
+                end_offset: Offset(3),
                 stable_offset: Offset(3),
                 offset_at_time: Some(Offset(1)),
-                bytes
+                retained_bytes
             }
         );
     }

@@ -69,8 +69,8 @@ pub(crate) struct PendingFetch {
 enum FetchKind {
     Sessionless,
     Full,
-    /// A fetch within an existing session. `epoch` is the session's new epoch; if that has changed when the fetch
-    /// finishes, the client has sent another request meanwhile.
+    /// A fetch within an existing session. `epoch` is the session's epoch when the fetch started. A different epoch at
+    /// the end means that the client has sent another request.
     Incremental {
         id: i32,
         epoch: i32,
@@ -147,11 +147,11 @@ impl FetchSessions {
     /// INVALID_FETCH_SESSION_EPOCH if the client has sent another request meanwhile.
     pub fn finish(
         &mut self,
-        pending: PendingFetch,
+        pending_fetch: PendingFetch,
         responses: Vec<PartitionData>,
         new_id: i32,
     ) -> Result<(i32, PartitionResponses), ResponseError> {
-        let PendingFetch { kind, uses_topic_ids, fetches } = pending;
+        let PendingFetch { kind, uses_topic_ids, fetches } = pending_fetch;
         let active_session = match kind {
             FetchKind::Sessionless => None,
             FetchKind::Full => {
@@ -162,8 +162,8 @@ impl FetchSessions {
                     partitions: BTreeMap::new(),
                     next_serve_order: 0,
                 };
-                // Insert all partitions in request order first, because those that returned data move to the back
-                // below.
+                // Insert all partitions in request order first. Partitions that returned data are moved to the back
+                // afterwards.
                 fetches.iter().for_each(|(key, params)| active_session.upsert(key.clone(), *params));
                 Some(self.0.insert(active_session))
             }
@@ -263,9 +263,12 @@ mod tests {
     }
 
     /// Builds response data with the given high watermark and record bytes.
-    fn partition_data(end: i64, events: &'static str) -> PartitionData {
+    fn partition_data(high_watermark: i64, events: &'static str) -> PartitionData {
         let records = Some(Bytes::from_static(events.as_bytes()));
-        PartitionData::default().with_log_start_offset(0).with_high_watermark(end).with_records(records)
+        PartitionData::default()
+            .with_log_start_offset(0)
+            .with_high_watermark(high_watermark)
+            .with_records(records)
     }
 
     fn partitions<T>(keys: &[(PartitionKey, T)]) -> Vec<i32> {
@@ -275,9 +278,9 @@ mod tests {
     /// Opens session 7 with these partitions, each of which ends at offset 5.
     fn open_session(partitions: &[(i32, i64)]) -> FetchSessions {
         let mut sessions = FetchSessions::default();
-        let pending = sessions.start(session_request(0, INITIAL_EPOCH, partitions)).unwrap();
+        let pending_fetch = sessions.start(session_request(0, INITIAL_EPOCH, partitions)).unwrap();
         let responses = vec![partition_data(5, ""); partitions.len()];
-        let (id, included_partitions) = sessions.finish(pending, responses, 7).unwrap();
+        let (id, included_partitions) = sessions.finish(pending_fetch, responses, 7).unwrap();
         assert_eq!(
             (id, included_partitions.len()),
             (7, partitions.len()),
@@ -289,36 +292,40 @@ mod tests {
     #[test]
     fn incremental_fetch_carries_only_changes() {
         let mut sessions = open_session(&[(0, 5), (1, 5), (2, 5)]);
-        let pending = sessions.start(session_request(7, 1, &[])).unwrap();
-        assert_eq!(pending.fetches, session_request(0, 0, &[(0, 5), (1, 5), (2, 5)]).fetches);
+        let pending_fetch = sessions.start(session_request(7, 1, &[])).unwrap();
+        assert_eq!(pending_fetch.fetches, session_request(0, 0, &[(0, 5), (1, 5), (2, 5)]).fetches);
         let (id, included_partitions) = sessions
-            .finish(pending, vec![partition_data(5, ""), partition_data(6, "e"), partition_data(5, "")], 0)
+            .finish(
+                pending_fetch,
+                vec![partition_data(5, ""), partition_data(6, "e"), partition_data(5, "")],
+                0,
+            )
             .unwrap();
         assert_eq!((id, partitions(&included_partitions)), (7, vec![1]));
 
         // The partition that returned data is now served after the others.
-        let pending = sessions.start(session_request(7, 2, &[(1, 6), (3, 0)])).unwrap();
-        assert_eq!(pending.fetches, session_request(0, 0, &[(0, 5), (2, 5), (1, 6), (3, 0)]).fetches);
+        let pending_fetch = sessions.start(session_request(7, 2, &[(1, 6), (3, 0)])).unwrap();
+        assert_eq!(pending_fetch.fetches, session_request(0, 0, &[(0, 5), (2, 5), (1, 6), (3, 0)]).fetches);
         let responses =
             vec![partition_data(5, ""), partition_data(5, ""), partition_data(6, ""), partition_data(0, "")];
-        let (_, included_partitions) = sessions.finish(pending, responses, 0).unwrap();
+        let (_, included_partitions) = sessions.finish(pending_fetch, responses, 0).unwrap();
         assert_eq!(partitions(&included_partitions), [3], "a new partition is reported once");
 
         let forgotten_partitions = vec![partition_key("orders", 0), partition_key("orders", 1)];
-        let pending =
+        let pending_fetch =
             sessions.start(SessionRequest { forgotten_partitions, ..session_request(7, 3, &[]) }).unwrap();
-        assert_eq!(partitions(&pending.fetches), [2, 3]);
+        assert_eq!(partitions(&pending_fetch.fetches), [2, 3]);
     }
 
     #[test]
     fn reports_every_error_and_the_recovery() {
         let mut sessions = open_session(&[(0, 5)]);
         let mut included_partitions = |epoch, response| {
-            let pending = sessions.start(session_request(7, epoch, &[])).unwrap();
-            sessions.finish(pending, vec![response], 0).unwrap().1.len()
+            let pending_fetch = sessions.start(session_request(7, epoch, &[])).unwrap();
+            sessions.finish(pending_fetch, vec![response], 0).unwrap().1.len()
         };
-        let failure = || partition_data(-1, "").with_error_code(6);
-        assert_eq!([included_partitions(1, failure()), included_partitions(2, failure())], [1, 1]);
+        let error_data = || partition_data(-1, "").with_error_code(6);
+        assert_eq!([included_partitions(1, error_data()), included_partitions(2, error_data())], [1, 1]);
         assert_eq!(
             [included_partitions(3, partition_data(5, "")), included_partitions(4, partition_data(5, ""))],
             [1, 0]
@@ -328,11 +335,11 @@ mod tests {
     #[test]
     fn rejects_out_of_sequence_requests() {
         let mut sessions = open_session(&[(0, 5)]);
-        let mut rejection = |request| sessions.start(request).err();
-        assert_eq!(rejection(session_request(8, 1, &[])), Some(ResponseError::FetchSessionIdNotFound));
-        assert_eq!(rejection(session_request(7, 2, &[])), Some(ResponseError::InvalidFetchSessionEpoch));
+        let mut start_error = |request| sessions.start(request).err();
+        assert_eq!(start_error(session_request(8, 1, &[])), Some(ResponseError::FetchSessionIdNotFound));
+        assert_eq!(start_error(session_request(7, 2, &[])), Some(ResponseError::InvalidFetchSessionEpoch));
         let uses_topic_ids = SessionRequest { uses_topic_ids: true, ..session_request(7, 1, &[]) };
-        assert_eq!(rejection(uses_topic_ids), Some(ResponseError::FetchSessionTopicIdError));
+        assert_eq!(start_error(uses_topic_ids), Some(ResponseError::FetchSessionTopicIdError));
 
         let slow_fetch = sessions.start(session_request(7, 1, &[])).unwrap();
         let quick_fetch = sessions.start(session_request(7, 2, &[])).unwrap();
@@ -344,8 +351,9 @@ mod tests {
     #[test]
     fn closes_session_on_final_epoch_or_when_empty() {
         let mut sessions = open_session(&[(0, 5)]);
-        let pending = sessions.start(session_request(7, FINAL_EPOCH, &[(0, 5)])).unwrap();
-        let (id, included_partitions) = sessions.finish(pending, vec![partition_data(5, "")], 9).unwrap();
+        let pending_fetch = sessions.start(session_request(7, FINAL_EPOCH, &[(0, 5)])).unwrap();
+        let (id, included_partitions) =
+            sessions.finish(pending_fetch, vec![partition_data(5, "")], 9).unwrap();
         assert_eq!(
             (id, partitions(&included_partitions)),
             (0, vec![0]),
@@ -354,14 +362,14 @@ mod tests {
         assert!(sessions.0.is_none());
 
         let mut sessions = open_session(&[(0, 5)]);
-        let pending = sessions
+        let pending_fetch = sessions
             .start(SessionRequest {
                 forgotten_partitions: vec![partition_key("orders", 0)],
                 ..session_request(7, 1, &[])
             })
             .unwrap();
-        assert!(pending.fetches.is_empty() && sessions.0.is_none());
-        assert_eq!(sessions.finish(pending, Vec::new(), 9).unwrap().0, 0);
+        assert!(pending_fetch.fetches.is_empty() && sessions.0.is_none());
+        assert_eq!(sessions.finish(pending_fetch, Vec::new(), 9).unwrap().0, 0);
     }
 
     #[test]
@@ -373,17 +381,17 @@ mod tests {
             [session_request(0, 0, &too_many_partitions).fetches, vec![(long_name_key, fetch_params(0))]]
         {
             let mut sessions = FetchSessions::default();
-            let pending = sessions
+            let pending_fetch = sessions
                 .start(SessionRequest { fetches: fetches.clone(), ..SessionRequest::default() })
                 .unwrap();
             let (id, included_partitions) =
-                sessions.finish(pending, vec![partition_data(0, ""); fetches.len()], 7).unwrap();
+                sessions.finish(pending_fetch, vec![partition_data(0, ""); fetches.len()], 7).unwrap();
             assert_eq!((id, included_partitions.len()), (0, fetches.len()));
             assert!(sessions.0.is_none());
         }
         let mut sessions = open_session(&too_many_partitions[1..]);
-        let pending = sessions.start(session_request(7, 1, &too_many_partitions[..1])).unwrap();
-        assert_eq!(pending.fetches.len(), too_many_partitions.len(), "it is served once more");
+        let pending_fetch = sessions.start(session_request(7, 1, &too_many_partitions[..1])).unwrap();
+        assert_eq!(pending_fetch.fetches.len(), too_many_partitions.len(), "it is served once more");
         assert!(sessions.0.is_none());
     }
 }

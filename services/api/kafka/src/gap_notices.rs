@@ -19,15 +19,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long a gap notice stays valid for the client's next offset lookup.
-const NOTICE_TTL: Duration = Duration::from_secs(30);
+const GAP_NOTICE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of gap notices per node. A client whose notice is dropped reads up to the gap once more.
 const MAX_GAP_NOTICES: usize = 16 * 1024;
-/// Time before a transaction is reported to the same client again. A late commit is reportable for only an hour, so it
-/// is reported once.
+/// Time before a stalled or skipped transaction is reported to the same client again. It exceeds the hour for which a
+/// skipped transaction's late commit is reported, so a client hears of that commit only once.
 const TRANSACTION_NOTICE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of transaction notices per node. Further ones are not sent, because an unrecorded notice would fail
-/// every fetch.
+/// Maximum number of transaction notices that a node remembers. Beyond it, no new notices are sent, because a notice
+/// that is not remembered would be repeated on every fetch.
 const MAX_TRANSACTION_NOTICES: usize = 64 * 1024;
 /// Client ids are truncated to this length before they are compared.
 const MAX_CLIENT_ID_BYTES: usize = 128;
@@ -78,7 +78,7 @@ impl GapNotices {
     pub fn take_resume_offset(&self, lane: Lane) -> Option<Offset> {
         let (resume_offset, recorded_at) =
             self.node_notices.gaps.lock().remove(&(self.client_key(), lane))?;
-        (recorded_at.elapsed() < NOTICE_TTL).then_some(resume_offset)
+        (recorded_at.elapsed() < GAP_NOTICE_TTL).then_some(resume_offset)
     }
 
     /// Records stalled or skipped transactions for a client that fetches at `fetch_offset`. Returns whether any is new
@@ -94,32 +94,34 @@ impl GapNotices {
             notices.sent_at.retain(|_, recorded_at| now - *recorded_at < TRANSACTION_NOTICE_INTERVAL);
             notices.pruned_at = Some(now);
         }
-        let mut is_new = false;
+        let mut has_new_notice = false;
         for &(state, first_offset) in transactions {
-            let key = (self.client_key(), lane, state, first_offset);
-            if notices.sent_at.len() >= MAX_TRANSACTION_NOTICES || notices.sent_at.contains_key(&key) {
+            let notice_key = (self.client_key(), lane, state, first_offset);
+            if notices.sent_at.len() >= MAX_TRANSACTION_NOTICES || notices.sent_at.contains_key(&notice_key) {
                 continue;
             }
-            notices.sent_at.insert(key, now);
+            notices.sent_at.insert(notice_key, now);
             let notice = match state {
                 State::Stalled | State::Unspecified => {
                     "the consumer is waiting for an open transaction from an unreachable region"
                 }
-                State::Skipped => "the consumer is about to miss the events of a skipped transaction, which may or may not \
-                 have been committed",
+                State::Skipped => {
+                    "the consumer is about to miss the events of a skipped transaction, which may or may not \
+                 have been committed"
+                }
                 // The client has yet to read the transaction's events, so it has missed nothing and needs no notice.
                 State::Committed if fetch_offset <= first_offset => continue,
                 State::Committed => {
                     "a skipped transaction was later committed, so the consumer may have missed its events"
                 }
             };
-            is_new = true;
+            has_new_notice = true;
             let (client_id, address) = (self.client_id.as_str(), self.address.map(tracing::field::display));
             let client_id: String = client_id.escape_debug().take(MAX_CLIENT_ID_BYTES).collect();
             tracing::warn!(client_id, address, %lane, offset = %fetch_offset, notice, "sending UNKNOWN_SERVER_ERROR once to a Kafka consumer, to alert it to a stalled or skipped \
              transaction; for details, run `meridian transaction list`");
         }
-        is_new
+        has_new_notice
     }
 
     fn client_key(&self) -> ClientKey {
@@ -149,7 +151,7 @@ mod tests {
             [None, Some(Offset(7)), None]
         );
         client("a").record_gap(lane, Offset(7));
-        tokio::time::advance(NOTICE_TTL).await;
+        tokio::time::advance(GAP_NOTICE_TTL).await;
         assert_eq!(client("a").take_resume_offset(lane), None);
     }
 }

@@ -27,8 +27,9 @@ mod versions;
 mod fake;
 
 pub use backend::{
-    Backend, Broker, Caller, ClusterInfo, Credentials, Direction, Extent, Peer, PublishRequest,
-    PublishResult, ReadRequest, ReadResult, StreamNames, StreamView, TopicRules, ViewKey, WriterRegion,
+    Backend, Broker, Caller, ClusterInfo, Credentials, LaneOffsets, Peer, PublishRequest, PublishResult,
+    QuotaDirection, ReadRequest, ReadResult, StreamNames, StreamView, StreamVisibilityKey, TopicRules,
+    WriterRegion,
 };
 pub use listener::{Settings, serve};
 pub use topics::topic_rules;

@@ -54,15 +54,15 @@ pub(crate) fn encode_response<A: Encodable>(
 ) -> Result<BytesMut, CodecError> {
     let header = ResponseHeader::default().with_correlation_id(correlation_id);
     let header_version = key.response_header_version(version);
-    let size = header.compute_size(header_version).map_err(codec_error)?
+    let encoded_size = header.compute_size(header_version).map_err(codec_error)?
         + response.compute_size(version).map_err(codec_error)?;
-    let mut framed = BytesMut::with_capacity(LENGTH_PREFIX_BYTES + size);
-    framed.put_i32(0);
-    header.encode(&mut framed, header_version).map_err(codec_error)?;
-    response.encode(&mut framed, version).map_err(codec_error)?;
-    let length = i32::try_from(framed.len() - LENGTH_PREFIX_BYTES).map_err(codec_error)?;
-    framed[..LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
-    Ok(framed)
+    let mut framed_response = BytesMut::with_capacity(LENGTH_PREFIX_BYTES + encoded_size);
+    framed_response.put_i32(0);
+    header.encode(&mut framed_response, header_version).map_err(codec_error)?;
+    response.encode(&mut framed_response, version).map_err(codec_error)?;
+    let frame_length = i32::try_from(framed_response.len() - LENGTH_PREFIX_BYTES).map_err(codec_error)?;
+    framed_response[..LENGTH_PREFIX_BYTES].copy_from_slice(&frame_length.to_be_bytes());
+    Ok(framed_response)
 }
 
 /// A buffer that rejects any length field that points beyond its end.
@@ -96,14 +96,14 @@ impl Buf for BoundedBuf {
         self.count_field();
     }
 
-    /// Only the decoder knows whether an `i32` is a length. Values that exceed the remaining bytes are replaced with a
-    /// negative number: as a length it fails decoding, and as any other field it is harmless.
+    /// Reads an `i32` that may be a length. A value larger than the remaining bytes is replaced with a negative number,
+    /// which fails decoding if it is a length and is harmless otherwise.
     fn try_get_i32(&mut self) -> Result<i32, TryGetError> {
         const INVALID_LENGTH: i32 = -2;
-        let number = self.bytes.try_get_i32()?;
-        let exceeds_buffer = usize::try_from(number).is_ok_and(|length| length > self.bytes.len());
+        let field_value = self.bytes.try_get_i32()?;
+        let exceeds_buffer = usize::try_from(field_value).is_ok_and(|length| length > self.bytes.len());
         self.count_field();
-        Ok(if exceeds_buffer { INVALID_LENGTH } else { number })
+        Ok(if exceeds_buffer { INVALID_LENGTH } else { field_value })
     }
 
     /// Rejects a varint that exceeds the remaining bytes. This is safe because only lengths are varints in flexible
@@ -131,7 +131,8 @@ impl ByteBuf for BoundedBuf {
     }
 }
 
-/// Returns the varint at the start of `bytes`, or 0 if it has only one byte and is therefore harmless.
+/// Returns the varint at the start of `bytes`. Returns 0 for a one-byte varint, which is too small to cause a large
+/// allocation.
 fn peek_multibyte_varint(bytes: &[u8]) -> usize {
     if bytes.first().is_none_or(|first_byte| *first_byte < 0x80) {
         return 0;

@@ -34,10 +34,10 @@ pub(crate) fn decode(bytes: Bytes, version: i16) -> Result<ProduceRequest, Codec
     let topics = reader.read_list(|reader| {
         let name = reader.read_string()?.ok_or_else(|| codec_error("a topic name is missing"))?;
         let partitions = reader.read_list(|reader| {
-            let index = reader.bytes.try_get_i32()?;
+            let partition_index = reader.bytes.try_get_i32()?;
             let records = reader.read_records()?;
             reader.skip_tagged_fields()?;
-            Ok(PartitionProduceData::default().with_index(index).with_records(records))
+            Ok(PartitionProduceData::default().with_index(partition_index).with_records(records))
         })?;
         reader.skip_tagged_fields()?;
         Ok(TopicProduceData::default().with_name(TopicName::from(name)).with_partition_data(partitions))
@@ -141,17 +141,17 @@ mod tests {
 
     use super::*;
 
-    fn produce_request(topics: usize) -> ProduceRequest {
-        let partition = |index: i32| {
-            let records = (index > 0).then(|| Bytes::from(vec![7; 100 * index as usize]));
-            PartitionProduceData::default().with_index(index).with_records(records)
+    fn produce_request(topic_count: usize) -> ProduceRequest {
+        let partition = |partition_index: i32| {
+            let records = (partition_index > 0).then(|| Bytes::from(vec![7; 100 * partition_index as usize]));
+            PartitionProduceData::default().with_index(partition_index).with_records(records)
         };
         let topic = |number: usize| {
             let name = TopicName(StrBytes::from_string(format!("orders-{number}")));
             TopicProduceData::default().with_name(name).with_partition_data((0..3).map(partition).collect())
         };
         let request = ProduceRequest::default().with_acks(-1).with_timeout_ms(i32::MAX);
-        request.with_topic_data((0..topics).map(topic).collect())
+        request.with_topic_data((0..topic_count).map(topic).collect())
     }
 
     fn encode(request: &ProduceRequest, version: i16) -> Bytes {
@@ -162,9 +162,9 @@ mod tests {
 
     #[test]
     fn decodes_library_encoded_requests() {
-        let transactional =
+        let transactional_request =
             produce_request(0).with_transactional_id(Some(TransactionalId(StrBytes::from_static_str("t"))));
-        for request in [produce_request(0), produce_request(1), produce_request(200), transactional] {
+        for request in [produce_request(0), produce_request(1), produce_request(200), transactional_request] {
             for version in 3..=12 {
                 assert_eq!(decode(encode(&request, version), version).unwrap(), request, "version {version}");
             }

@@ -52,18 +52,19 @@ pub(crate) fn downgrade_request(key: ApiKey, version: i16, body: Bytes) -> Resul
 /// If `framed` is not such a response.
 pub(crate) fn insert_lease_duration(
     version: i16,
-    framed: BytesMut,
+    framed_response: BytesMut,
     lease_ms: i32,
 ) -> Result<BytesMut, CodecError> {
     if version < V2 {
-        return Ok(framed);
+        return Ok(framed_response);
     }
-    let remaining_bytes = skip_string(skip_bytes(&framed, ERROR_MESSAGE_BYTE_OFFSET)?)?;
-    let mut extended_response = BytesMut::from(&framed[..framed.len() - remaining_bytes.len()]);
+    let remaining_bytes = skip_string(skip_bytes(&framed_response, ERROR_MESSAGE_BYTE_OFFSET)?)?;
+    let mut extended_response =
+        BytesMut::from(&framed_response[..framed_response.len() - remaining_bytes.len()]);
     extended_response.extend_from_slice(&lease_ms.to_be_bytes());
     extended_response.extend_from_slice(remaining_bytes);
-    let length = i32::try_from(extended_response.len() - LENGTH_PREFIX_BYTES).map_err(codec_error)?;
-    extended_response[..LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+    let frame_length = i32::try_from(extended_response.len() - LENGTH_PREFIX_BYTES).map_err(codec_error)?;
+    extended_response[..LENGTH_PREFIX_BYTES].copy_from_slice(&frame_length.to_be_bytes());
     Ok(extended_response)
 }
 
@@ -102,8 +103,8 @@ mod tests {
     }
 
     fn v2_fetch_body() -> Bytes {
-        let numbers = [3, 500, 1, 1500, 10, 20].map(i32::to_be_bytes).concat();
-        [group_and_member(), numbers, vec![1, 1], encoded_topics(), vec![1, 0]].concat().into()
+        let numeric_fields = [3, 500, 1, 1500, 10, 20].map(i32::to_be_bytes).concat();
+        [group_and_member(), numeric_fields, vec![1, 1], encoded_topics(), vec![1, 0]].concat().into()
     }
 
     #[test]

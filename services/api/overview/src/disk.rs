@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use meridian_types::Timestamp;
 use meridian_wire::v1::NodeUsage;
 
-/// How far back the samples for a disk-full forecast reach. They must span a minimum time, because volume files are
-/// allocated whole and ahead of use.
+/// Maximum age of the samples used for a disk-full forecast. The samples must span at least `MIN_FORECAST_SPAN_MS`,
+/// because usage grows in steps as volume files are preallocated.
 const FORECAST_WINDOW_MS: u64 = 10 * 60_000;
 const MIN_FORECAST_SPAN_MS: u64 = 60_000;
 
@@ -25,7 +25,7 @@ pub struct DiskUsage {
 #[derive(Debug, Default)]
 pub struct DiskSamples {
     latest_sample: Option<(DiskUsage, u64)>,
-    free_history: VecDeque<(Timestamp, u64)>,
+    free_bytes_history: VecDeque<(Timestamp, u64)>,
 }
 
 impl DiskSamples {
@@ -33,14 +33,14 @@ impl DiskSamples {
     pub fn record(&mut self, now: Timestamp, disk: DiskUsage, event_bytes: u64) {
         // Leave the first sample out of the forecast, because a starting node preallocates files.
         if self.latest_sample.replace((disk, event_bytes)).is_some() {
-            self.free_history.push_back((now, disk.free_bytes));
+            self.free_bytes_history.push_back((now, disk.free_bytes));
         }
         while self
-            .free_history
+            .free_bytes_history
             .front()
             .is_some_and(|(sampled_at, _)| now.0.saturating_sub(sampled_at.0) > FORECAST_WINDOW_MS)
         {
-            self.free_history.pop_front();
+            self.free_bytes_history.pop_front();
         }
     }
 
@@ -51,7 +51,7 @@ impl DiskSamples {
             disk_bytes: disk.capacity_bytes,
             disk_free_bytes: disk.free_bytes,
             stored_bytes: event_bytes.saturating_add(disk.index_bytes),
-            full_in_ms: ms_until_full(self.free_history.iter().copied()),
+            full_in_ms: ms_until_full(self.free_bytes_history.iter().copied()),
             ..usage
         })
     }
@@ -61,10 +61,10 @@ impl DiskSamples {
 /// shrinking or the samples span too little time.
 fn ms_until_full(mut samples: impl DoubleEndedIterator<Item = (Timestamp, u64)>) -> Option<u64> {
     let (now, free) = samples.next_back()?;
-    let (sampled_at, free_before) = samples.next()?;
+    let (sampled_at, earlier_free_bytes) = samples.next()?;
     let elapsed_ms =
         now.0.checked_sub(sampled_at.0).filter(|elapsed_ms| *elapsed_ms >= MIN_FORECAST_SPAN_MS)?;
-    let consumed_bytes = free_before.checked_sub(free).filter(|consumed_bytes| *consumed_bytes > 0)?;
+    let consumed_bytes = earlier_free_bytes.checked_sub(free).filter(|consumed_bytes| *consumed_bytes > 0)?;
     u64::try_from(u128::from(free) * u128::from(elapsed_ms) / u128::from(consumed_bytes)).ok()
 }
 
@@ -74,8 +74,8 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn samples(free: &[(u64, u64)]) -> impl DoubleEndedIterator<Item = (Timestamp, u64)> {
-        free.iter().map(|(minute, free)| (Timestamp(minute * 60_000), free * GIB))
+    fn samples(free_samples: &[(u64, u64)]) -> impl DoubleEndedIterator<Item = (Timestamp, u64)> {
+        free_samples.iter().map(|(minute, free_samples)| (Timestamp(minute * 60_000), free_samples * GIB))
     }
 
     #[test]
@@ -111,6 +111,6 @@ mod tests {
             assert_eq!(usage.full_in_ms.is_some(), (7..419).contains(&sample), "{sample}");
             assert_eq!((usage.disk_free_bytes, usage.stored_bytes), (free_bytes, 12));
         }
-        assert_eq!(disk.free_history.len(), 61);
+        assert_eq!(disk.free_bytes_history.len(), 61);
     }
 }

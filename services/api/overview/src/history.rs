@@ -29,15 +29,15 @@ impl Sample for LinkSample {
 
 /// Samples in the order of their times.
 #[derive(Clone, Debug)]
-struct Series<T>(VecDeque<T>);
+struct SampleSeries<T>(VecDeque<T>);
 
-impl<T> Default for Series<T> {
+impl<T> Default for SampleSeries<T> {
     fn default() -> Self {
         Self(VecDeque::new())
     }
 }
 
-impl<T: Sample + Clone> Series<T> {
+impl<T: Sample + Clone> SampleSeries<T> {
     fn add(&mut self, sample: T) {
         let at_ms = sample.at_ms();
         // If the clock was set back, discard the samples that are now in the future.
@@ -45,8 +45,9 @@ impl<T: Sample + Clone> Series<T> {
             self.0.pop_back();
         }
         self.0.push_back(sample);
-        let is_old = |oldest_sample: &T| oldest_sample.at_ms().saturating_add(HISTORY_RETENTION_MS) <= at_ms;
-        while self.0.len() > MAX_SAMPLES || self.0.front().is_some_and(is_old) {
+        let is_expired =
+            |oldest_sample: &T| oldest_sample.at_ms().saturating_add(HISTORY_RETENTION_MS) <= at_ms;
+        while self.0.len() > MAX_SAMPLES || self.0.front().is_some_and(is_expired) {
             self.0.pop_front();
         }
     }
@@ -64,9 +65,9 @@ impl<T: Sample + Clone> Series<T> {
 /// The sample history of a region and of its inbound links.
 #[derive(Clone, Debug, Default)]
 pub struct RegionHistory {
-    region: Series<RegionSample>,
+    region: SampleSeries<RegionSample>,
     /// The samples of each inbound link, keyed by origin.
-    links: BTreeMap<String, Series<LinkSample>>,
+    links: BTreeMap<String, SampleSeries<LinkSample>>,
 }
 
 impl RegionHistory {
@@ -83,7 +84,7 @@ impl RegionHistory {
     }
 
     /// Moves the samples out of a status report into this history.
-    pub fn absorb(&mut self, status: &mut RegionWord) {
+    pub fn take_samples_from(&mut self, status: &mut RegionWord) {
         let region = status.region.iter_mut().flat_map(|region| std::mem::take(&mut region.history));
         region.for_each(|sample| self.region.add(sample));
         for link in &mut status.inbound {
@@ -93,7 +94,7 @@ impl RegionHistory {
     }
 
     /// Adds the samples after `at_ms` to a status report.
-    pub fn attach_after(&self, at_ms: u64, status: &mut RegionWord) {
+    pub fn attach_samples_after(&self, at_ms: u64, status: &mut RegionWord) {
         if let Some(region) = &mut status.region {
             region.history = self.region.samples_after(at_ms);
         }
@@ -103,11 +104,11 @@ impl RegionHistory {
         }
     }
 
-    /// Adds the samples that a caller with history up to `since_ms` lacks. If that time is well in the future, a clock
-    /// was corrected and all samples are added.
-    pub fn attach_since(&self, since_ms: u64, status: &mut RegionWord) {
-        let is_ahead = since_ms > self.newest_sample_ms().saturating_add(6 * SAMPLE_INTERVAL_MS);
-        self.attach_after(if is_ahead { 0 } else { since_ms }, status);
+    /// Adds the samples newer than `since_ms` to a status report. If `since_ms` is well in the future, a clock must
+    /// have been corrected, so all samples are added.
+    pub fn attach_missing_samples(&self, since_ms: u64, status: &mut RegionWord) {
+        let is_in_future = since_ms > self.newest_sample_ms().saturating_add(6 * SAMPLE_INTERVAL_MS);
+        self.attach_samples_after(if is_in_future { 0 } else { since_ms }, status);
     }
 
     /// Returns the time of the newest sample, or 0 if there is none.
@@ -149,7 +150,7 @@ mod tests {
 
     fn sample_times(history: &RegionHistory, after_ms: u64) -> (Vec<u64>, Vec<u64>) {
         let mut report = status(0);
-        history.attach_after(after_ms, &mut report);
+        history.attach_samples_after(after_ms, &mut report);
         let region = report.region.unwrap().history.iter().map(|sample| sample.at_ms).collect();
         (region, report.inbound[0].history.iter().map(|sample| sample.at_ms).collect())
     }
@@ -161,9 +162,9 @@ mod tests {
             source.record(sample * SAMPLE_INTERVAL_MS, &status(sample));
             if sample % 7 == 0 {
                 let mut report = status(0);
-                source.attach_since(mirror.newest_sample_ms(), &mut report);
+                source.attach_missing_samples(mirror.newest_sample_ms(), &mut report);
                 assert!(report.region.as_ref().unwrap().history.len() <= 7, "only the rest");
-                mirror.absorb(&mut report);
+                mirror.take_samples_from(&mut report);
                 assert!(report.inbound[0].history.is_empty() && report.region.unwrap().history.is_empty());
                 assert_eq!(sample_times(&source, 0), sample_times(&mirror, 0));
             }
@@ -183,7 +184,7 @@ mod tests {
         report.inbound[0].link.as_mut().unwrap().known = Some(false);
         let mut history = RegionHistory::default();
         history.record(SAMPLE_INTERVAL_MS, &report);
-        history.attach_after(0, &mut report);
+        history.attach_samples_after(0, &mut report);
         assert_eq!(report.region.unwrap().history[0].at_risk_events, None);
         assert_eq!(
             (report.inbound[0].history[0].events, report.inbound[0].history[0].oldest_ms),

@@ -45,22 +45,22 @@ impl IngestSamples {
 
 /// Sums the rates of a region's nodes by origin. Returns `None` if a node that may lead shards has not reported.
 pub fn sum_ingest_rates(nodes: &[(Node, Option<NodeWord>)]) -> Option<BTreeMap<String, Rate>> {
-    let mut totals: BTreeMap<String, Rate> = BTreeMap::new();
+    let mut rates_by_origin: BTreeMap<String, Rate> = BTreeMap::new();
     for (node, status) in nodes {
         let Some(Arrivals { by_origin }) = status.as_ref().and_then(|status| status.arrivals.as_ref()) else {
-            let leads_nothing = node.live == Some(false) || node.joined == Some(false) || node.joining;
-            if leads_nothing {
+            let cannot_lead_shards = node.live == Some(false) || node.joined == Some(false) || node.joining;
+            if cannot_lead_shards {
                 continue;
             }
             return None;
         };
         for arrival in by_origin {
             let node_rate = arrival.rate.unwrap_or_default();
-            let rate = totals.entry(arrival.origin.clone()).or_default();
+            let rate = rates_by_origin.entry(arrival.origin.clone()).or_default();
             *rate = Rate { events: rate.events + node_rate.events, bytes: rate.bytes + node_rate.bytes };
         }
     }
-    Some(totals)
+    Some(rates_by_origin)
 }
 
 #[cfg(test)]
@@ -124,7 +124,10 @@ mod tests {
         for unreported in [live_node.clone(), node(None)] {
             assert_eq!(us_rate(&[(live_node.clone(), status_with_rate(3.0)), (unreported, None)]), None);
         }
-        let old_release = Some(NodeWord::default());
-        assert_eq!(us_rate(&[(live_node.clone(), status_with_rate(3.0)), (live_node, old_release)]), None);
+        let old_release_report = Some(NodeWord::default());
+        assert_eq!(
+            us_rate(&[(live_node.clone(), status_with_rate(3.0)), (live_node, old_release_report)]),
+            None
+        );
     }
 }

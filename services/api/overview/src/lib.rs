@@ -18,6 +18,6 @@ pub use ingest_rate::{IngestSamples, sum_ingest_rates};
 pub use links::merge_links;
 pub use links::{is_backlog_known, merge_lag_reports};
 pub use region_status::RegionStatusParts;
-pub use stalls::{STALL_THRESHOLD, StallTracker, review_skip};
+pub use stalls::{STALL_THRESHOLD, StallTracker, review_skipped_transaction};
 pub use status_cache::{RegionStatusCache, StatusQuery};
 pub use view::{RegionReport, build_overview};

@@ -12,49 +12,51 @@ const MIN_FORECAST_SPAN_MS: u64 = 5_000;
 ///
 /// # Errors
 /// Returns the last error if every node failed.
-pub fn merge_lag_reports(report: Vec<Result<GetLagResponse, String>>) -> Result<GetLagResponse, String> {
-    let (mut merged, mut last_error) = (None::<GetLagResponse>, String::new());
-    for report in report {
-        match (report, &mut merged) {
+pub fn merge_lag_reports(node_report: Vec<Result<GetLagResponse, String>>) -> Result<GetLagResponse, String> {
+    let (mut merged_links, mut last_error) = (None::<GetLagResponse>, String::new());
+    for node_report in node_report {
+        match (node_report, &mut merged_links) {
             (Err(error), _) => last_error = error,
-            (Ok(report), None) => merged = Some(report),
-            (Ok(report), Some(merged)) => {
+            (Ok(node_report), None) => merged_links = Some(node_report),
+            (Ok(node_report), Some(merged_links)) => {
                 // Prefer the at-risk figures of the node that reaches the most shards.
                 let unknown_shards =
-                    |report: &GetLagResponse| report.at_risk.unwrap_or_default().unknown_shards;
-                if unknown_shards(&report) < unknown_shards(merged) {
-                    (merged.outbound, merged.at_risk) = (report.outbound, report.at_risk);
+                    |node_report: &GetLagResponse| node_report.at_risk.unwrap_or_default().unknown_shards;
+                if unknown_shards(&node_report) < unknown_shards(merged_links) {
+                    (merged_links.outbound, merged_links.at_risk) =
+                        (node_report.outbound, node_report.at_risk);
                 }
-                merged.inbound =
-                    merge_links(std::mem::take(&mut merged.inbound).into_iter().chain(report.inbound));
+                merged_links.inbound = merge_links(
+                    std::mem::take(&mut merged_links.inbound).into_iter().chain(node_report.inbound),
+                );
             }
         }
     }
-    merged.ok_or(last_error)
+    merged_links.ok_or(last_error)
 }
 
 /// Merges the links of several nodes into one per origin. Each node mirrors only the shards that it leads.
 pub fn merge_links(links: impl IntoIterator<Item = Link>) -> Vec<Link> {
-    let mut merged: Vec<Link> = Vec::new();
+    let mut merged_links: Vec<Link> = Vec::new();
     for link in links {
-        match merged.iter_mut().find(|existing| existing.origin == link.origin) {
+        match merged_links.iter_mut().find(|existing| existing.origin == link.origin) {
             Some(existing) => merge_into(existing, link),
-            None => merged.push(link),
+            None => merged_links.push(link),
         }
     }
-    merged
+    merged_links
 }
 
 /// Merges another node's link from the same origin into `target`. The worse state wins.
 fn merge_into(target: &mut Link, other_link: Link) {
-    let severity = |link: &Link| match link.state() {
+    let state_severity = |link: &Link| match link.state() {
         link::State::Live => 0,
         link::State::Unspecified | link::State::Connecting => 1,
         link::State::Stalled => 2,
         link::State::Faulted => 3,
     };
     target.known = Some(is_backlog_known(target) && is_backlog_known(&other_link));
-    if severity(&other_link) > severity(target) {
+    if state_severity(&other_link) > state_severity(target) {
         target.state = other_link.state;
     }
     if let Some(other_backlog) = other_link.backlog {
@@ -144,21 +146,27 @@ mod tests {
     fn merges_reports_of_a_regions_nodes() {
         let report =
             |events| GetLagResponse { inbound: vec![link("eu", "us", events)], ..Default::default() };
-        let mut stalled = report(2);
-        stalled.inbound[0].state = link::State::Stalled.into();
-        let merged = merge_lag_reports(vec![Ok(report(1)), Err("no answer".into()), Ok(stalled)]).unwrap();
-        assert_eq!(merged.inbound.len(), 1);
+        let mut stalled_report = report(2);
+        stalled_report.inbound[0].state = link::State::Stalled.into();
+        let merged_links =
+            merge_lag_reports(vec![Ok(report(1)), Err("no answer".into()), Ok(stalled_report)]).unwrap();
+        assert_eq!(merged_links.inbound.len(), 1);
         assert_eq!(
-            (merged.inbound[0].backlog.unwrap().events, merged.inbound[0].state()),
+            (merged_links.inbound[0].backlog.unwrap().events, merged_links.inbound[0].state()),
             (3, link::State::Stalled)
         );
         assert_eq!(merge_lag_reports(vec![Err("no answer".into())]), Err("no answer".into()));
-        let risk = |events, unknown_shards| GetLagResponse {
+        let report_with_risk = |events, unknown_shards| GetLagResponse {
             at_risk: Some(AtRisk { events, unknown_shards, ..AtRisk::default() }),
             ..Default::default()
         };
-        let merged = merge_lag_reports(vec![Ok(risk(1, 2)), Ok(risk(5, 0)), Ok(risk(3, 1))]).unwrap();
-        assert_eq!(merged.at_risk, risk(5, 0).at_risk);
+        let merged_links = merge_lag_reports(vec![
+            Ok(report_with_risk(1, 2)),
+            Ok(report_with_risk(5, 0)),
+            Ok(report_with_risk(3, 1)),
+        ])
+        .unwrap();
+        assert_eq!(merged_links.at_risk, report_with_risk(5, 0).at_risk);
     }
 
     #[test]
@@ -191,8 +199,8 @@ mod tests {
         unknown_link.backlog.as_mut().unwrap().age_unknown = true;
         assert_eq!(link_state(&unknown_link), State::CatchingUp);
         assert_eq!(link_state(&Link { relay: "ap".into(), ..with_backlog(1, 5_000, 80) }), State::Relayed);
-        let stalled = Link { state: link::State::Stalled.into(), ..with_backlog(1, 5_000, 80) };
-        assert_eq!(link_state(&stalled), State::Stalled);
+        let stalled_report = Link { state: link::State::Stalled.into(), ..with_backlog(1, 5_000, 80) };
+        assert_eq!(link_state(&stalled_report), State::Stalled);
     }
 
     #[test]

@@ -15,9 +15,9 @@ pub struct RegionStatusParts {
     /// The region's catalog entry.
     pub region: Region,
     /// The links into the region.
-    pub inbound: Vec<Link>,
+    pub inbound_links: Vec<Link>,
     /// The links out of the region, as reported by their other ends.
-    pub outbound: Vec<Link>,
+    pub outbound_links: Vec<Link>,
     /// The data that would be lost if the region were lost.
     pub at_risk: Option<AtRisk>,
     pub nodes: Vec<WorldNode>,
@@ -27,10 +27,10 @@ pub struct RegionStatusParts {
 
 impl RegionStatusParts {
     /// Builds the parts for a region of release 0.1.0 nodes, which report only their links and identities.
-    pub fn from_lag(region: Region, lag: GetLagResponse, nodes: Vec<Node>) -> Self {
-        let GetLagResponse { inbound, outbound, at_risk } = lag;
+    pub fn from_lag(region: Region, lag_report: GetLagResponse, nodes: Vec<Node>) -> Self {
+        let GetLagResponse { inbound: inbound_links, outbound: outbound_links, at_risk } = lag_report;
         let nodes = nodes.into_iter().map(|node| WorldNode { node: Some(node), usage: None }).collect();
-        Self { region, inbound, outbound, at_risk, nodes, ingest_rates: None }
+        Self { region, inbound_links, outbound_links, at_risk, nodes, ingest_rates: None }
     }
 
     /// Builds the status report without any history.
@@ -42,8 +42,8 @@ impl RegionStatusParts {
     pub fn into_status_at(self, now_ms: u64, history: &RegionHistory) -> RegionWord {
         let Self {
             region: Region { id, name, incarnation, shards },
-            inbound,
-            outbound,
+            inbound_links,
+            outbound_links,
             at_risk,
             nodes,
             ingest_rates,
@@ -51,7 +51,7 @@ impl RegionStatusParts {
         // If rates are known, an origin without an entry has a rate of zero.
         let rate_from = |origin: &str| Some(ingest_rates.as_ref()?.get(origin).copied().unwrap_or_default());
         let publish_rate = rate_from(&name);
-        let inbound = inbound.into_iter().map(|link| {
+        let inbound_links = inbound_links.into_iter().map(|link| {
             let backlog = link.backlog.unwrap_or_default();
             let caught_up_in_ms = (is_backlog_known(&link) && is_behind(&link))
                 .then(|| ms_until_caught_up(history.backlogs(&link.origin), now_ms, backlog.events))
@@ -66,7 +66,7 @@ impl RegionStatusParts {
                 ..WorldLink::default()
             }
         });
-        let inbound = inbound.collect();
+        let inbound_links = inbound_links.collect();
         let age_ms = Some(0);
         let region = WorldRegion {
             id,
@@ -79,7 +79,12 @@ impl RegionStatusParts {
             nodes,
             ..WorldRegion::default()
         };
-        RegionWord { region: Some(region), inbound, outbound, ..RegionWord::default() }
+        RegionWord {
+            region: Some(region),
+            inbound: inbound_links,
+            outbound: outbound_links,
+            ..RegionWord::default()
+        }
     }
 }
 
@@ -104,7 +109,7 @@ mod tests {
         let ingest_rates = Some(BTreeMap::from([("us".to_owned(), Rate { events: 3.0, bytes: 30.0 })]));
         RegionStatusParts {
             region,
-            inbound: vec![link(events)],
+            inbound_links: vec![link(events)],
             ingest_rates,
             ..RegionStatusParts::default()
         }
@@ -122,9 +127,9 @@ mod tests {
         assert_eq!((link.state(), link.caught_up_in_ms), (world_link::State::CatchingUp, Some(70_000)));
         assert_eq!(link.rate, Some(Rate::default()), "nothing comes from there");
         assert_eq!(status.region.unwrap().published.unwrap().events, 3.0);
-        let mut relayed = parts(700);
-        relayed.inbound[0].known = Some(false);
-        assert_eq!(relayed.into_status_at(30_000, &history).inbound[0].caught_up_in_ms, None);
+        let mut relayed_parts = parts(700);
+        relayed_parts.inbound_links[0].known = Some(false);
+        assert_eq!(relayed_parts.into_status_at(30_000, &history).inbound[0].caught_up_in_ms, None);
     }
 
     #[test]

@@ -11,39 +11,42 @@ use meridian_wire::v1;
 
 /// An origin that is unreachable for less than this is probably reconnecting or electing a leader.
 pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
-/// How long a skipped transaction stays listed once nothing more will be learned about it, in milliseconds.
+/// How long a skipped transaction stays listed after its status can no longer change.
 const SKIP_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
-/// Stalls observed by one node. Times come from a monotonic clock and reset with the process: a restart only delays a skip.
+/// Tracks the lanes that this node sees stalled by open transactions. The timers restart with the process, which only
+/// delays skipping those transactions.
 #[derive(Debug, Default)]
 pub struct StallTracker {
     /// Since when each origin has been unreachable.
     unreachable_since: BTreeMap<RegionId, Timestamp>,
-    /// For each lane that an open transaction of an unreachable origin blocks: its end offset, and when that last
-    /// changed.
+    /// The end offset of each lane that is blocked by an unreachable region's open transaction, and when that offset
+    /// last changed.
     blocked_lanes: BTreeMap<Lane, (Offset, Timestamp)>,
     /// The stalled and skipped transactions in the shards that this node leads.
     pub stalled_transactions: Vec<v1::StalledTransaction>,
 }
 
 impl StallTracker {
-    /// Records the origins that are unreachable now, and the ends of their lanes in which readers wait for a transaction.
+    /// Records which origin regions are unreachable now, and the end offsets of their lanes that are blocked by open
+    /// transactions.
     pub fn observe(
         &mut self,
         now: Timestamp,
         unreachable: &BTreeSet<RegionId>,
         blocked: impl IntoIterator<Item = (Lane, Offset)>,
     ) {
-        let since = |region: &RegionId| (*region, self.unreachable_since.get(region).copied().unwrap_or(now));
-        self.unreachable_since = unreachable.iter().map(since).collect();
-        // Restart a lane's stall timer when its end moves, because its origin is then alive and relaying through a
-        // third region.
-        let since = |(lane, end): (Lane, Offset)| {
-            let unchanged =
+        let with_start_time =
+            |region: &RegionId| (*region, self.unreachable_since.get(region).copied().unwrap_or(now));
+        self.unreachable_since = unreachable.iter().map(with_start_time).collect();
+        // Restart a lane's stall timer when its end offset advances, because the origin region is then alive and
+        // relaying through a third region.
+        let with_start_time = |(lane, end): (Lane, Offset)| {
+            let unchanged_entry =
                 self.blocked_lanes.get(&lane).copied().filter(|(previous_end, _)| *previous_end == end);
-            (lane, unchanged.unwrap_or((end, now)))
+            (lane, unchanged_entry.unwrap_or((end, now)))
         };
-        self.blocked_lanes = blocked.into_iter().map(since).collect();
+        self.blocked_lanes = blocked.into_iter().map(with_start_time).collect();
     }
 
     /// Whether an origin has been unreachable for long enough to tell readers.
@@ -67,25 +70,27 @@ fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
     Duration::from_millis(now.0.saturating_sub(since.0))
 }
 
-/// Returns the change that a skipped transaction's record needs, if any. `outcome` is `None` once its events are no
-/// longer stored.
-pub fn review_skip(
+/// Returns the placement change, if any, that updates or removes the record of a skipped transaction.
+/// `transaction_outcome` is `None` once the transaction's events are no longer stored.
+pub fn review_skipped_transaction(
     skip: SkippedTransaction,
-    outcome: Option<TransactionStatus>,
+    transaction_outcome: Option<TransactionStatus>,
     has_writer: bool,
     now: Timestamp,
 ) -> Option<PlacementChange> {
-    let forget_after = |start_time: Timestamp| {
+    let remove_if_expired = |start_time: Timestamp| {
         (now.0.saturating_sub(start_time.0) >= SKIP_RETENTION_MS).then_some(PlacementChange::RemoveSkip(skip))
     };
-    match (skip.committed_at, outcome) {
-        (Some(start_time), _) => forget_after(start_time),
+    match (skip.committed_at, transaction_outcome) {
+        (Some(start_time), _) => remove_if_expired(start_time),
         (None, None | Some(TransactionStatus::Aborted)) => Some(PlacementChange::RemoveSkip(skip)),
         (None, Some(TransactionStatus::Committed)) => {
             Some(PlacementChange::PutSkip(SkippedTransaction { committed_at: Some(now), ..skip }))
         }
         (None, Some(TransactionStatus::Open)) if has_writer => None,
-        (None, Some(TransactionStatus::Open | TransactionStatus::Unknown)) => forget_after(skip.skipped_at),
+        (None, Some(TransactionStatus::Open | TransactionStatus::Unknown)) => {
+            remove_if_expired(skip.skipped_at)
+        }
     }
 }
 
@@ -119,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn retains_skip_until_outcome_known_and_lists_commits() {
+    fn retains_skipped_transaction_until_outcome_is_known() {
         let skip = SkippedTransaction {
             lane: lane(),
             producer: ProducerId(7),
@@ -131,22 +136,28 @@ mod tests {
         let (soon, late) = (Timestamp(1000), Timestamp(1000 + SKIP_RETENTION_MS));
         let remove_change = Some(PlacementChange::RemoveSkip(skip));
         assert_eq!(
-            review_skip(skip, Some(TransactionStatus::Open), true, late),
+            review_skipped_transaction(skip, Some(TransactionStatus::Open), true, late),
             None,
             "readers would wait again"
         );
-        assert_eq!(review_skip(skip, Some(TransactionStatus::Open), false, soon), None);
-        assert_eq!(review_skip(skip, Some(TransactionStatus::Open), false, late), remove_change);
-        assert_eq!(review_skip(skip, Some(TransactionStatus::Aborted), true, soon), remove_change);
-        assert_eq!(review_skip(skip, None, true, soon), remove_change);
+        assert_eq!(review_skipped_transaction(skip, Some(TransactionStatus::Open), false, soon), None);
+        assert_eq!(
+            review_skipped_transaction(skip, Some(TransactionStatus::Open), false, late),
+            remove_change
+        );
+        assert_eq!(
+            review_skipped_transaction(skip, Some(TransactionStatus::Aborted), true, soon),
+            remove_change
+        );
+        assert_eq!(review_skipped_transaction(skip, None, true, soon), remove_change);
         let committed_skip = SkippedTransaction { committed_at: Some(soon), ..skip };
         assert_eq!(
-            review_skip(skip, Some(TransactionStatus::Committed), true, soon),
+            review_skipped_transaction(skip, Some(TransactionStatus::Committed), true, soon),
             Some(PlacementChange::PutSkip(committed_skip))
         );
-        assert_eq!(review_skip(committed_skip, None, true, soon), None);
+        assert_eq!(review_skipped_transaction(committed_skip, None, true, soon), None);
         assert_eq!(
-            review_skip(committed_skip, None, true, late),
+            review_skipped_transaction(committed_skip, None, true, late),
             Some(PlacementChange::RemoveSkip(committed_skip))
         );
     }

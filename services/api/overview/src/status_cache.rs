@@ -28,7 +28,7 @@ pub struct RegionStatusCache {
     /// The latest failure since the last report, and when it happened.
     last_error: Option<(Timestamp, String)>,
     queried_at: Option<Timestamp>,
-    is_in_flight: bool,
+    is_query_in_flight: bool,
     history: RegionHistory,
 }
 
@@ -37,11 +37,11 @@ impl RegionStatusCache {
     pub fn start_query(&mut self, now: Timestamp) -> Option<StatusQuery> {
         let elapsed_ms = self.queried_at.map(|queried_at| now.0.saturating_sub(queried_at.0));
         if elapsed_ms.is_some_and(|elapsed_ms| {
-            elapsed_ms < if self.is_in_flight { QUERY_TIMEOUT_MS } else { QUERY_INTERVAL_MS }
+            elapsed_ms < if self.is_query_in_flight { QUERY_TIMEOUT_MS } else { QUERY_INTERVAL_MS }
         }) {
             return None;
         }
-        (self.queried_at, self.is_in_flight) = (Some(now), true);
+        (self.queried_at, self.is_query_in_flight) = (Some(now), true);
         let last_responder =
             self.last_status.as_ref().map(|(_, status)| NodeId(status.node)).filter(|node| node.0 > 0);
         Some(StatusQuery { since_ms: self.history.newest_sample_ms(), last_responder })
@@ -53,15 +53,15 @@ impl RegionStatusCache {
             .last_error
             .as_ref()
             .is_some_and(|(recorded_at, _)| now.0.saturating_sub(recorded_at.0) < FAILURE_BACKOFF_MS);
-        self.is_in_flight && !failed_recently
+        self.is_query_in_flight && !failed_recently
     }
 
     /// Records the result of a query.
     pub fn finish_query(&mut self, now: Timestamp, result: Result<RegionWord, String>) {
-        self.is_in_flight = false;
+        self.is_query_in_flight = false;
         match result {
             Ok(mut status) => {
-                self.history.absorb(&mut status);
+                self.history.take_samples_from(&mut status);
                 self.last_status = Some((now, status));
                 self.last_error = None;
             }
@@ -74,7 +74,7 @@ impl RegionStatusCache {
     pub fn snapshot(&self, now: Timestamp, after_ms: u64) -> (Option<RegionWord>, String) {
         let status = self.last_status.as_ref().map(|(recorded_at, status)| {
             let mut status = status.clone();
-            self.history.attach_after(after_ms, &mut status);
+            self.history.attach_samples_after(after_ms, &mut status);
             if let Some(region) = &mut status.region {
                 let age_ms = region.age_ms.unwrap_or(0).saturating_add(now.0.saturating_sub(recorded_at.0));
                 region.age_ms = Some(age_ms);
@@ -96,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    const T: fn(u64) -> Timestamp = |ms| Timestamp(1_000_000 + ms);
+    const AT_MS: fn(u64) -> Timestamp = |ms| Timestamp(1_000_000 + ms);
 
     fn status(at_ms: u64) -> RegionWord {
         let history = vec![RegionSample { at_ms, ..RegionSample::default() }];
@@ -108,17 +108,20 @@ mod tests {
     fn queries_at_most_once_per_second() {
         let mut cache = RegionStatusCache::default();
         let first_query = StatusQuery { since_ms: 0, last_responder: None };
-        assert_eq!((cache.start_query(T(0)), cache.start_query(T(1))), (Some(first_query), None));
-        assert!(cache.should_wait(T(1)));
-        assert_eq!(cache.start_query(T(5_000)), None, "it is still under way");
-        cache.finish_query(T(5_100), Ok(status(70)));
-        assert!(!cache.should_wait(T(5_100)));
+        assert_eq!((cache.start_query(AT_MS(0)), cache.start_query(AT_MS(1))), (Some(first_query), None));
+        assert!(cache.should_wait(AT_MS(1)));
+        assert_eq!(cache.start_query(AT_MS(5_000)), None, "it is still under way");
+        cache.finish_query(AT_MS(5_100), Ok(status(70)));
+        assert!(!cache.should_wait(AT_MS(5_100)));
         let next_query = StatusQuery { since_ms: 70, last_responder: Some(NodeId(3)) };
-        assert_eq!(cache.start_query(T(5_200)), Some(next_query), "and not what is known already");
-        cache.finish_query(T(5_300), Ok(status(80)));
-        assert_eq!((cache.start_query(T(6_199)), cache.start_query(T(6_200)).is_some()), (None, true));
+        assert_eq!(cache.start_query(AT_MS(5_200)), Some(next_query), "and not what is known already");
+        cache.finish_query(AT_MS(5_300), Ok(status(80)));
         assert_eq!(
-            (cache.start_query(T(16_199)), cache.start_query(T(16_200)).is_some()),
+            (cache.start_query(AT_MS(6_199)), cache.start_query(AT_MS(6_200)).is_some()),
+            (None, true)
+        );
+        assert_eq!(
+            (cache.start_query(AT_MS(16_199)), cache.start_query(AT_MS(16_200)).is_some()),
             (None, true),
             "the previous query was abandoned"
         );
@@ -127,21 +130,21 @@ mod tests {
     #[test]
     fn retains_last_status_of_unreachable_region() {
         let mut cache = RegionStatusCache::default();
-        assert_eq!(cache.snapshot(T(0), 0), (None, "no response yet".to_owned()));
-        cache.start_query(T(0));
-        cache.finish_query(T(100), Ok(status(70)));
-        cache.start_query(T(1_000));
-        assert!(cache.should_wait(T(1_000)));
-        cache.finish_query(T(3_000), Err("refused".into()));
-        let (stale_status, error) = cache.snapshot(T(60_100), 0);
+        assert_eq!(cache.snapshot(AT_MS(0), 0), (None, "no response yet".to_owned()));
+        cache.start_query(AT_MS(0));
+        cache.finish_query(AT_MS(100), Ok(status(70)));
+        cache.start_query(AT_MS(1_000));
+        assert!(cache.should_wait(AT_MS(1_000)));
+        cache.finish_query(AT_MS(3_000), Err("refused".into()));
+        let (stale_status, error) = cache.snapshot(AT_MS(60_100), 0);
         let region = stale_status.unwrap().region.unwrap();
         assert_eq!((region.age_ms, region.history.len(), error.as_str()), (Some(60_020), 1, "refused"));
-        assert_eq!(cache.snapshot(T(60_100), 70).0.unwrap().region.unwrap().history, []);
+        assert_eq!(cache.snapshot(AT_MS(60_100), 70).0.unwrap().region.unwrap().history, []);
 
-        cache.start_query(T(4_000));
-        assert!(!cache.should_wait(T(4_000)), "nobody waits for it each time");
-        assert!(cache.should_wait(T(8_000)), "but it may be back by now");
-        cache.finish_query(T(8_100), Ok(status(80)));
-        assert_eq!(cache.snapshot(T(8_100), 0).1, "");
+        cache.start_query(AT_MS(4_000));
+        assert!(!cache.should_wait(AT_MS(4_000)), "nobody waits for it each time");
+        assert!(cache.should_wait(AT_MS(8_000)), "but it may be back by now");
+        cache.finish_query(AT_MS(8_100), Ok(status(80)));
+        assert_eq!(cache.snapshot(AT_MS(8_100), 0).1, "");
     }
 }

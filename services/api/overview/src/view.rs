@@ -62,12 +62,13 @@ impl RegionReport {
 /// Returns all regions, and a link for each ordered pair of them. Both ends report on a link. The mirror's report is
 /// used unless the mirror is unreachable, in which case the origin's is.
 pub fn build_overview(reports: &[RegionReport]) -> (Vec<WorldRegion>, Vec<WorldLink>) {
-    let pairs = reports.iter().flat_map(|origin| reports.iter().map(move |region| (origin, region)));
-    let pairs = pairs.filter(|(origin, region)| origin.catalog_entry.name != region.catalog_entry.name);
-    let mut links: Vec<WorldLink> = pairs.map(|(origin, region)| build_link(origin, region)).collect();
-    let without_source: Vec<usize> =
+    let region_pairs = reports.iter().flat_map(|origin| reports.iter().map(move |region| (origin, region)));
+    let region_pairs =
+        region_pairs.filter(|(origin, region)| origin.catalog_entry.name != region.catalog_entry.name);
+    let mut links: Vec<WorldLink> = region_pairs.map(|(origin, region)| build_link(origin, region)).collect();
+    let sourceless_link_indexes: Vec<usize> =
         (0..links.len()).filter(|index| has_no_source(&links, &links[*index])).collect();
-    without_source.into_iter().for_each(|index| links[index].set_state(State::Unreachable));
+    sourceless_link_indexes.into_iter().for_each(|index| links[index].set_state(State::Unreachable));
     (reports.iter().map(RegionReport::region).collect(), links)
 }
 
@@ -90,16 +91,16 @@ fn has_no_source(links: &[WorldLink], link: &WorldLink) -> bool {
 
 fn build_link(origin: &RegionReport, region: &RegionReport) -> WorldLink {
     let (origin_name, mirror_name) = (&origin.catalog_entry.name, &region.catalog_entry.name);
-    let from_mirror = region.inbound_link(origin_name);
-    let from_origin = || origin.outbound_link(mirror_name);
+    let mirror_report = region.inbound_link(origin_name);
+    let origin_report = || origin.outbound_link(mirror_name);
     let (reported_status, state) = match (region.is_reachable(), origin.is_reachable()) {
         (true, is_origin_reachable) => {
-            let state = from_mirror.as_ref().map_or(State::Unspecified, WorldLink::state);
+            let state = mirror_report.as_ref().map_or(State::Unspecified, WorldLink::state);
             let is_cut_off = matches!(state, State::Connecting | State::Unspecified) && !is_origin_reachable;
-            (from_mirror, if is_cut_off { State::Unreachable } else { state })
+            (mirror_report, if is_cut_off { State::Unreachable } else { state })
         }
-        (false, true) => (from_origin().or(from_mirror), State::Unspecified),
-        (false, false) => (from_mirror.or_else(from_origin), State::Unreachable),
+        (false, true) => (origin_report().or(mirror_report), State::Unspecified),
+        (false, false) => (mirror_report.or_else(origin_report), State::Unreachable),
     };
     let mut link = WorldLink { state: state.into(), ..reported_status.unwrap_or_default() };
     (link.origin, link.region) = (origin_name.clone(), mirror_name.clone());
@@ -156,39 +157,44 @@ mod tests {
 
     fn summarise(links: &[WorldLink]) -> Vec<(String, State, Option<u64>, &str)> {
         let events = |link: &WorldLink| Some(link.link.as_ref()?.backlog?.events);
-        let pair = |link: &WorldLink| format!("{} {}", link.origin, link.region);
-        links.iter().map(|link| (pair(link), link.state(), events(link), link.reported_by.as_str())).collect()
+        let region_pair = |link: &WorldLink| format!("{} {}", link.origin, link.region);
+        links
+            .iter()
+            .map(|link| (region_pair(link), link.state(), events(link), link.reported_by.as_str()))
+            .collect()
     }
 
     #[test]
     fn relay_cycle_is_unreachable() {
-        let through = |relay: &str, link: Link| Link { relay: relay.into(), ..link };
+        let via_relay = |relay: &str, link: Link| Link { relay: relay.into(), ..link };
         let lag = |inbound| GetLagResponse { inbound, ..GetLagResponse::default() };
-        let states = |ap_from_eu: Link| {
-            let us = lag(vec![through("ap", live_link("eu", "us", 0))]);
+        let link_states = |ap_from_eu: Link| {
+            let us = lag(vec![via_relay("ap", live_link("eu", "us", 0))]);
             let ap = lag(vec![ap_from_eu]);
             let reports =
                 [report("us", Some(us), ""), report("ap", Some(ap), ""), report("eu", None, "no answer")];
             let state = |link: WorldLink| (link.origin == "eu").then(|| link.state());
             build_overview(&reports).1.into_iter().filter_map(state).collect::<Vec<_>>()
         };
-        assert_eq!(states(live_link("eu", "ap", 0)), [State::Relayed, State::Live], "ap reaches it");
-        assert_eq!(states(through("us", live_link("eu", "ap", 0))), [State::Unreachable; 2]);
+        assert_eq!(link_states(live_link("eu", "ap", 0)), [State::Relayed, State::Live], "ap reaches it");
+        assert_eq!(link_states(via_relay("us", live_link("eu", "ap", 0))), [State::Unreachable; 2]);
     }
 
     #[test]
     fn prefers_mirror_report_and_falls_back_to_origin() {
         let (regions, links) = overview("");
-        let row = |pair: &str, state, events, reported_by| (pair.to_owned(), state, events, reported_by);
+        let link_summary = |region_pair: &str, state, events, reported_by| {
+            (region_pair.to_owned(), state, events, reported_by)
+        };
         assert_eq!(
             summarise(&links),
             [
-                row("us eu", State::Live, Some(5), "eu"),
-                row("us ap", State::Unspecified, Some(40), "us"),
-                row("eu us", State::Live, Some(1), "us"),
-                row("eu ap", State::Unspecified, Some(6), "eu"),
-                row("ap us", State::Live, Some(2), "us"),
-                row("ap eu", State::Unreachable, None, ""),
+                link_summary("us eu", State::Live, Some(5), "eu"),
+                link_summary("us ap", State::Unspecified, Some(40), "us"),
+                link_summary("eu us", State::Live, Some(1), "us"),
+                link_summary("eu ap", State::Unspecified, Some(6), "eu"),
+                link_summary("ap us", State::Live, Some(2), "us"),
+                link_summary("ap eu", State::Unreachable, None, ""),
             ]
         );
         assert_eq!((regions[0].at_risk.unwrap().events, regions[0].age_ms), (3, Some(0)));
@@ -202,13 +208,15 @@ mod tests {
     #[test]
     fn marks_stale_report_of_unreachable_region() {
         let (regions, links) = overview("refused");
-        let row = |pair: &str, state, events, reported_by| (pair.to_owned(), state, events, reported_by);
+        let link_summary = |region_pair: &str, state, events, reported_by| {
+            (region_pair.to_owned(), state, events, reported_by)
+        };
         let summary = summarise(&links);
-        assert_eq!(summary[0], row("us eu", State::Unspecified, Some(30), "us"));
-        assert_eq!(summary[2], row("eu us", State::Live, Some(1), "us"), "us hears it all the same");
-        assert_eq!(summary[3], row("eu ap", State::Unreachable, Some(6), "eu"));
-        let live = |region: &WorldRegion| region.nodes[0].node.as_ref().unwrap().live;
-        assert_eq!((live(&regions[0]), live(&regions[1])), (Some(true), None));
+        assert_eq!(summary[0], link_summary("us eu", State::Unspecified, Some(30), "us"));
+        assert_eq!(summary[2], link_summary("eu us", State::Live, Some(1), "us"), "us hears it all the same");
+        assert_eq!(summary[3], link_summary("eu ap", State::Unreachable, Some(6), "eu"));
+        let first_node_liveness = |region: &WorldRegion| region.nodes[0].node.as_ref().unwrap().live;
+        assert_eq!((first_node_liveness(&regions[0]), first_node_liveness(&regions[1])), (Some(true), None));
         assert_eq!((regions[1].unreachable.as_str(), regions[1].age_ms), ("refused", Some(0)));
     }
 }

@@ -7,21 +7,23 @@ use std::sync::{Arc, Weak};
 
 /// Returns the connection limit of the node at `node_index`. `open_count` holds each node's connection count, in an
 /// order that all nodes agree on.
-pub fn node_connection_limit(limit: u64, open_count: &[u64], node_index: usize) -> u64 {
+pub fn node_connection_limit(region_limit: u64, open_count: &[u64], node_index: usize) -> u64 {
     let local_count = open_count.get(node_index).copied().unwrap_or(0);
-    let total = open_count.iter().fold(0, |total: u64, open_count| total.saturating_add(*open_count));
-    if total <= limit {
-        return limit - (total - local_count);
+    let total_connections = open_count
+        .iter()
+        .fold(0, |total_connections: u64, open_count| total_connections.saturating_add(*open_count));
+    if total_connections <= region_limit {
+        return region_limit - (total_connections - local_count);
     }
     let mut nodes: Vec<(u64, usize)> = open_count.iter().copied().zip(0..).collect();
     nodes.sort_unstable();
-    let mut remaining_connections = limit;
+    let mut remaining_connections = region_limit;
     for (served_nodes, (open_count, node)) in nodes.iter().enumerate() {
-        let share = (remaining_connections / (nodes.len() - served_nodes) as u64).min(*open_count);
+        let connection_share = (remaining_connections / (nodes.len() - served_nodes) as u64).min(*open_count);
         if *node == node_index {
-            return share;
+            return connection_share;
         }
-        remaining_connections -= share;
+        remaining_connections -= connection_share;
     }
     0
 }
@@ -54,22 +56,22 @@ impl ConnectionLimiter {
         let limit = self.limit.load(Relaxed);
         if let Some(index) = permits.iter().position(|permit| permit.0.as_ptr() == Arc::as_ptr(self)) {
             // A single atomic update ensures that no more permits are revoked than necessary.
-            let revoked = self
+            let is_revoked = self
                 .open_connections
                 .fetch_update(Relaxed, Relaxed, |open_count| (open_count > limit).then(|| open_count - 1));
-            if revoked.is_ok() {
+            if is_revoked.is_ok() {
                 permits.swap_remove(index).0 = Weak::new();
             }
-            return revoked.is_err();
+            return is_revoked.is_err();
         }
         permits.retain(|permit| permit.0.strong_count() > 0);
-        let acquired = self
+        let is_acquired = self
             .open_connections
             .fetch_update(Relaxed, Relaxed, |open_count| (open_count < limit).then(|| open_count + 1));
-        if acquired.is_ok() {
+        if is_acquired.is_ok() {
             permits.push(ConnectionPermit(Arc::downgrade(self)));
         }
-        acquired.is_ok()
+        is_acquired.is_ok()
     }
 }
 

@@ -7,5 +7,5 @@ mod rate;
 mod share;
 
 pub use connection_limit::{ConnectionLimiter, ConnectionPermit, node_connection_limit};
-pub use rate::{RateCounter, RateExceeded, RefillClock, UsageMark};
+pub use rate::{RateCounter, RateExceeded, RefillClock, UsageSnapshot};
 pub use share::{BURST_WINDOW, REPORT_INTERVAL, REPORT_TTL, RateShare};

@@ -21,10 +21,10 @@ pub struct RefillClock {
     refilled_units: f64,
 }
 
-/// A snapshot of a [`RateCounter`]. A caller waits only for the usage up to its snapshot, so later callers cannot delay
-/// it.
+/// A snapshot of a [`RateCounter`]. A throttled caller waits only until the usage in its snapshot is paid off, so later
+/// callers cannot delay it.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct UsageMark(f64);
+pub struct UsageSnapshot(f64);
 
 /// Describes a debt that has reached the burst allowance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct RateExceeded {
     /// Number of units above the burst; at least 1.
     pub excess_units: u64,
     /// Time needed to pay off the excess, or [`Duration::MAX`] if the limit is 0.
-    pub wait: Duration,
+    pub throttle_time: Duration,
 }
 
 impl RefillClock {
@@ -57,40 +57,42 @@ impl RefillClock {
             + now.saturating_sub(self.share_set_at).as_secs_f64() * self.share.units_per_second
     }
 
-    /// Returns the units consumed up to `mark` that have not been refilled yet.
-    pub fn debt(&self, mark: UsageMark, now: Duration) -> f64 {
-        (mark.0 - self.refilled_at(now)).max(0.0)
+    /// Returns the units consumed up to `snapshot` that have not been refilled yet.
+    pub fn debt(&self, snapshot: UsageSnapshot, now: Duration) -> f64 {
+        (snapshot.0 - self.refilled_at(now)).max(0.0)
     }
 
-    /// Returns the throttle for a caller that arrived at `mark`, or `None` if it may proceed.
-    pub fn throttle(&self, mark: UsageMark, now: Duration) -> Option<RateExceeded> {
-        let excess = self.debt(mark, now) - self.share.burst_units;
-        if excess < 0.0 {
+    /// Returns the throttle for a caller that took `snapshot` on arrival, or `None` if the caller may proceed.
+    pub fn throttle(&self, snapshot: UsageSnapshot, now: Duration) -> Option<RateExceeded> {
+        let excess_units = self.debt(snapshot, now) - self.share.burst_units;
+        if excess_units < 0.0 {
             return None;
         }
-        // Assume at least an equal share of the limit, which a node in this much debt gets once the other nodes
+        // Assume at least an equal share of the limit. A node with this much debt gets that share once the other nodes
         // receive its report.
-        let seconds = excess / self.share.units_per_second.max(self.share.equal_rate);
-        let wait = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX).max(MIN_THROTTLE_WAIT);
-        Some(RateExceeded { excess_units: (excess.ceil() as u64).max(1), wait })
+        let wait_seconds = excess_units / self.share.units_per_second.max(self.share.equal_rate);
+        let throttle_time =
+            Duration::try_from_secs_f64(wait_seconds).unwrap_or(Duration::MAX).max(MIN_THROTTLE_WAIT);
+        Some(RateExceeded { excess_units: (excess_units.ceil() as u64).max(1), throttle_time })
     }
 }
 
-/// The units consumed, as a reading of the counter's [`RefillClock`]. Each limit needs its own counter.
+/// Counts the units consumed against one rate limit, on the same scale as its [`RefillClock`]. Each limit needs its own
+/// counter.
 #[derive(Debug, Default)]
 pub struct RateCounter(AtomicU64);
 
 impl RateCounter {
     /// Returns a snapshot of the units consumed so far.
-    pub fn mark(&self) -> UsageMark {
-        UsageMark(f64::from_bits(self.0.load(Ordering::Relaxed)))
+    pub fn snapshot(&self) -> UsageSnapshot {
+        UsageSnapshot(f64::from_bits(self.0.load(Ordering::Relaxed)))
     }
 
     /// Consumes `amount` units, regardless of the current debt.
     pub fn consume(&self, clock: &RefillClock, now: Duration, amount: u64) {
-        let refilled = clock.refilled_at(now);
+        let refilled_units = clock.refilled_at(now);
         // Unused capacity does not accumulate.
-        let add_amount = |bits| Some((f64::from_bits(bits).max(refilled) + amount as f64).to_bits());
+        let add_amount = |bits| Some((f64::from_bits(bits).max(refilled_units) + amount as f64).to_bits());
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_amount);
     }
 }

@@ -11,8 +11,8 @@ pub const BURST_WINDOW: Duration = Duration::from_secs(1);
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which a node's debt report stays valid.
 pub const REPORT_TTL: Duration = Duration::from_secs(1);
-/// Time in which a node aims to pay off its debt. It must exceed [`REPORT_INTERVAL`], or a node would get more than it
-/// owes while others wait.
+/// Time in which a node aims to pay off its debt (units consumed but not yet refilled). It must exceed
+/// [`REPORT_INTERVAL`], or a node would get more than it owes while others wait.
 const REPAYMENT_WINDOW: Duration = Duration::from_millis(300);
 
 /// A node's share of a region's rate limit.
@@ -22,29 +22,29 @@ pub struct RateShare {
     pub(crate) units_per_second: f64,
     /// The debt (units consumed but not yet refilled) at which throttling starts.
     pub(crate) burst_units: f64,
-    /// Units per second that each node gets if all demand more.
+    /// The rate, in units per second, that each node gets when the limit is split equally.
     pub(crate) equal_rate: f64,
 }
 
 impl RateShare {
-    /// Computes the local node's share. `nodes` counts the live nodes including this one, and `peer_debts` holds the
-    /// reports received from the others.
-    pub fn compute(limit: u64, local_debt: f64, peer_debts: &[f64], nodes: usize) -> Self {
-        let (limit, nodes) = (limit as f64, nodes.max(peer_debts.len() + 1) as f64);
+    /// Computes the local node's share. `node_count` counts the live nodes including this one, and `peer_debts` holds
+    /// the reports received from the others.
+    pub fn compute(region_limit: u64, local_debt: f64, peer_debts: &[f64], node_count: usize) -> Self {
+        let (region_limit, node_count) = (region_limit as f64, node_count.max(peer_debts.len() + 1) as f64);
         // Ignore invalid debts, because the values come from other nodes.
         let peer_debts = || peer_debts.iter().copied().filter(|debt| debt.is_finite() && *debt > 0.0);
-        let demand = |debt: f64| debt / REPAYMENT_WINDOW.as_secs_f64();
-        let mut demands: Vec<f64> = peer_debts().chain([local_debt]).map(demand).collect();
-        let spare_rate = limit - demands.iter().sum::<f64>();
+        let demand_for_debt = |debt: f64| debt / REPAYMENT_WINDOW.as_secs_f64();
+        let mut demands: Vec<f64> = peer_debts().chain([local_debt]).map(demand_for_debt).collect();
+        let spare_rate = region_limit - demands.iter().sum::<f64>();
         let units_per_second = match spare_rate >= 0.0 {
-            true => (demand(local_debt) + spare_rate / nodes).min(limit),
-            false => demand(local_debt).min(max_fair_rate(limit, &mut demands)),
+            true => (demand_for_debt(local_debt) + spare_rate / node_count).min(region_limit),
+            false => demand_for_debt(local_debt).min(max_fair_rate(region_limit, &mut demands)),
         };
-        let burst_units = limit * BURST_WINDOW.as_secs_f64();
-        // The burst is shared across the region too. Each node keeps part of it, or it could never run up a debt and
-        // show demand.
-        let burst_units = (burst_units - peer_debts().sum::<f64>()).max(burst_units / nodes);
-        Self { units_per_second, burst_units, equal_rate: limit / nodes }
+        let burst_units = region_limit * BURST_WINDOW.as_secs_f64();
+        // The region's nodes also share the burst allowance. Each node keeps a minimum part, because without one it
+        // could never run up the debt that signals its demand.
+        let burst_units = (burst_units - peer_debts().sum::<f64>()).max(burst_units / node_count);
+        Self { units_per_second, burst_units, equal_rate: region_limit / node_count }
     }
 }
 
@@ -52,12 +52,12 @@ impl RateShare {
 fn max_fair_rate(limit: f64, demands: &mut [f64]) -> f64 {
     demands.sort_by(f64::total_cmp);
     let mut remaining_rate = limit;
-    for (served_nodes, demand) in demands.iter().enumerate() {
+    for (served_nodes, demand_for_debt) in demands.iter().enumerate() {
         let equal_share = remaining_rate / (demands.len() - served_nodes) as f64;
-        if *demand >= equal_share {
+        if *demand_for_debt >= equal_share {
             return equal_share;
         }
-        remaining_rate -= demand;
+        remaining_rate -= demand_for_debt;
     }
     limit
 }

@@ -1,5 +1,5 @@
-//! Computes the other regions' backlog for this node's replicas, from the durable marks that they sent. It is known
-//! even while they are unreachable.
+//! Computes how far each other region is behind this node's replicas, from the log positions that those regions last
+//! reported as durable. This also works while they are unreachable.
 
 use std::time::Duration;
 
@@ -33,12 +33,12 @@ pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
         state.regions().map(|row| &row.name).filter(|name| **name != reads.local_node().region);
     let other_regions: Vec<&RegionName> = other_regions.collect();
     let mut backlogs = vec![v1::Backlog::default(); other_regions.len()];
-    let mut is_known = vec![true; other_regions.len()];
+    let mut is_backlog_known = vec![true; other_regions.len()];
     let mut at_risk = v1::AtRisk::default();
     for shard in shards.iter().filter_map(|shard| reads.host().get(*shard)) {
         reads.shard_ages().observe(&shard);
         let frame_ages = reads.shard_ages().get(shard.id);
-        let ages = EventAges {
+        let event_ages = EventAges {
             reader: reads.host().reader(),
             shard: shard.id,
             frame_ages,
@@ -49,30 +49,32 @@ pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
         let mark = |name: &&RegionName| {
             reported_marks.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark)
         };
-        let marks: Vec<Option<DurableMark>> = other_regions.iter().map(mark).collect();
-        for (index, mark) in marks.iter().enumerate() {
+        let region_marks: Vec<Option<DurableMark>> = other_regions.iter().map(mark).collect();
+        for (index, mark) in region_marks.iter().enumerate() {
             let missing = MissingFrames::beyond(mark.unwrap_or_default(), local_totals);
             // A non-zero backlog is only an upper bound, because the other region may have received more through a
             // third region.
-            is_known[index] &= missing.totals.events == 0;
-            add_missing(&mut backlogs[index], &missing, &ages);
+            is_backlog_known[index] &= missing.totals.events == 0;
+            add_missing_frames(&mut backlogs[index], &missing, &event_ages);
         }
-        match potential_loss(local_totals, ages.frame_ages.initial_end_seq(), &marks) {
+        match potential_loss(local_totals, event_ages.frame_ages.initial_end_seq(), &region_marks) {
             Some(missing) => {
                 let mut potential_loss_backlog = v1::Backlog::default();
-                add_missing(&mut potential_loss_backlog, &missing, &ages);
+                add_missing_frames(&mut potential_loss_backlog, &missing, &event_ages);
                 add_risk(&mut at_risk, &risk_from_backlog(potential_loss_backlog));
             }
             None => at_risk.unknown_shards += 1,
         }
     }
     let links =
-        other_regions.into_iter().zip(backlogs).zip(is_known).map(|((region, backlog), known)| v1::Link {
-            origin: reads.local_node().region.to_string(),
-            region: region.to_string(),
-            backlog: Some(backlog),
-            known: Some(known),
-            ..v1::Link::default()
+        other_regions.into_iter().zip(backlogs).zip(is_backlog_known).map(|((region, backlog), known)| {
+            v1::Link {
+                origin: reads.local_node().region.to_string(),
+                region: region.to_string(),
+                backlog: Some(backlog),
+                known: Some(known),
+                ..v1::Link::default()
+            }
         });
     (links.collect(), at_risk)
 }
@@ -86,7 +88,7 @@ struct EventAges {
 }
 
 impl EventAges {
-    /// Returns the age of the first event after frame `seq`, or `None` if it is unknown or unreadable.
+    /// Returns the age of the first event after log position `seq`, or `None` if it is unknown or unreadable.
     fn age_after(&self, seq: Seq) -> Option<Duration> {
         let mut next_seq = seq.next();
         for _ in 0..MAX_SEARCH_READS {
@@ -101,18 +103,18 @@ impl EventAges {
     }
 }
 
-fn add_missing(backlog: &mut v1::Backlog, missing: &MissingFrames, ages: &EventAges) {
+fn add_missing_frames(backlog: &mut v1::Backlog, missing: &MissingFrames, event_ages: &EventAges) {
     if missing.totals.events == 0 {
         return;
     }
-    let age = ages.age_after(missing.last_mirrored_seq);
-    let part = v1::Backlog {
+    let age = event_ages.age_after(missing.last_mirrored_seq);
+    let shard_backlog = v1::Backlog {
         events: missing.totals.events,
         bytes: missing.totals.bytes,
         oldest_ms: age.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
         age_unknown: age.is_none(),
     };
-    add_backlog(backlog, &part);
+    add_backlog(backlog, &shard_backlog);
 }
 
 pub fn add_backlog(total: &mut v1::Backlog, part: &v1::Backlog) {

@@ -1,8 +1,8 @@
-//! Reads the confirmed ends of the shards that this region writes, which include everything acknowledged before the
-//! request.
+//! Reads up-to-date end offsets from the shards that this region writes. They include everything acknowledged before
+//! the request.
 //!
-//! Only a leader can report them, after a majority has confirmed its leadership. Events from before a restore are in
-//! the shards of past incarnations, whose leaders respond once they have all surviving data.
+//! Only a shard's leader can report them, after a majority has confirmed its leadership. Events from before a restore
+//! are in the shards of past incarnations, whose leaders respond once they have all surviving data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -49,7 +49,7 @@ impl Reads {
                     Route::NoLeader => {}
                 }
             }
-            let requests = shards_by_leader.into_iter().map(|(node, shards)| async move {
+            let leader_requests = shards_by_leader.into_iter().map(|(node, shards)| async move {
                 let response = match node {
                     None => self.local_confirmed_extents(stream, &shards).await,
                     Some(node) => match self.peers().confirmed_extents(node, stream, &shards).await {
@@ -66,9 +66,9 @@ impl Reads {
                 };
                 (response, shards)
             });
-            for (response, shards) in join_all(requests).await {
-                let (confirmed, unconfirmed) = response?;
-                extents.extend(confirmed);
+            for (response, shards) in join_all(leader_requests).await {
+                let (leadership_confirmed, unconfirmed) = response?;
+                extents.extend(leadership_confirmed);
                 pending_shards.retain(|shard| !shards.contains(shard) || unconfirmed.contains(shard));
             }
             let Some(shard) = pending_shards.first() else { return Ok(extents) };
@@ -90,9 +90,9 @@ impl Reads {
         stream: StreamId,
         shards: &[ShardId],
     ) -> Result<ConfirmedExtents, ApiError> {
-        let confirmed = join_all(shards.iter().map(|&shard| self.confirm_leadership(shard))).await;
+        let leadership_confirmed = join_all(shards.iter().map(|&shard| self.confirm_leadership(shard))).await;
         let (mut led_shards, mut unconfirmed_shards) = (Vec::new(), BTreeSet::new());
-        for (&shard, is_leader) in shards.iter().zip(confirmed) {
+        for (&shard, is_leader) in shards.iter().zip(leadership_confirmed) {
             if is_leader {
                 led_shards.push(shard);
             } else {
@@ -111,7 +111,7 @@ impl Reads {
     async fn confirm_leadership(&self, shard: ShardId) -> bool {
         let Route::Local(handle) = self.region().route(shard) else { return false };
         let surviving_seq = self.last_surviving_seq(shard);
-        let confirmed = async {
+        let leadership_confirmed = async {
             let committed_seq = handle.read_committed_mark().await.ok()?;
             handle
                 .watch_progress()
@@ -120,7 +120,9 @@ impl Reads {
                 .ok()?;
             Some(())
         };
-        tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await.is_ok_and(|confirmed| confirmed.is_some())
+        tokio::time::timeout(CONFIRM_TIMEOUT, leadership_confirmed)
+            .await
+            .is_ok_and(|leadership_confirmed| leadership_confirmed.is_some())
     }
 
     /// For a shard from before a restore, returns the last seq that survived the restore. Zero for other shards.

@@ -13,7 +13,7 @@ pub struct DigestProgress(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    parts: Vec<DigestTotals>,
+    part_totals: Vec<DigestTotals>,
     has_update: bool,
 }
 
@@ -24,18 +24,19 @@ pub struct DigestPartIndex(usize);
 impl DigestProgress {
     pub fn add_part(&self) -> DigestPartIndex {
         let mut inner = self.0.lock();
-        inner.parts.push(DigestTotals::default());
-        DigestPartIndex(inner.parts.len() - 1)
+        inner.part_totals.push(DigestTotals::default());
+        DigestPartIndex(inner.part_totals.len() - 1)
     }
 
     /// Sets a part's progress. It returns to zero if the part is restarted on another node.
-    pub fn set_progress(&self, part: DigestPartIndex, digested: DigestTotals) {
+    pub fn set_progress(&self, part: DigestPartIndex, digested_totals: DigestTotals) {
         let mut inner = self.0.lock();
-        inner.parts[part.0] = digested;
+        inner.part_totals[part.0] = digested_totals;
         inner.has_update = true;
     }
 
-    /// Awaits a future that reports no progress, and keeps updates flowing meanwhile.
+    /// Awaits a future that reports no progress itself, and triggers a progress update every `REPORT_INTERVAL`
+    /// meanwhile.
     pub async fn keep_alive_during<T>(&self, wait: impl Future<Output = T>) -> T {
         tokio::pin!(wait);
         loop {
@@ -48,11 +49,11 @@ impl DigestProgress {
 
     /// The sum of all parts.
     pub fn sum(&self) -> DigestTotals {
-        let add = |sum: DigestTotals, part: &DigestTotals| DigestTotals {
+        let add_totals = |sum: DigestTotals, part: &DigestTotals| DigestTotals {
             events: sum.events + part.events,
             bytes: sum.bytes + part.bytes,
         };
-        self.0.lock().parts.iter().fold(DigestTotals::default(), add)
+        self.0.lock().part_totals.iter().fold(DigestTotals::default(), add_totals)
     }
 
     /// Returns the sum of all parts if there was progress since the last call, so that a hung disk produces no updates.

@@ -32,9 +32,10 @@ pub fn parse_ranges(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError
 
 /// Returns the error for a lane whose origin is not in this node's catalog.
 pub fn unknown_origin_error(lane: Lane) -> ApiError {
-    let message =
-        format!("this node does not know the origin region of lane {lane}; if the region was just added or \
-         restored, try again");
+    let message = format!(
+        "this node does not know the origin region of lane {lane}; if the region was just added or \
+         restored, try again"
+    );
     ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(500))
 }
 
@@ -83,13 +84,13 @@ impl Reads {
         let batches_only: Vec<bool> = ranges.iter().map(|range| range.batches_only).collect();
         let digests =
             self.host().reader().compute_digests(ranges, DigestPriority::Background, on_progress).await;
-        let outcome = |(digest, batches_only): (Result<LaneDigest, ReadError>, bool)| match digest {
+        let to_outcome = |(digest, batches_only): (Result<LaneDigest, ReadError>, bool)| match digest {
             Ok(digest) => Outcome::Digest(to_wire(digest, batches_only)),
             Err(error) if error.is_transient() => Outcome::Unreachable(read_error(&error).message),
             Err(error) => Outcome::Damaged(error.to_string()),
         };
         let digests = digests.ok_or_else(|| self.not_ready_error())?;
-        Ok(digests.into_iter().zip(batches_only).map(outcome).collect())
+        Ok(digests.into_iter().zip(batches_only).map(to_outcome).collect())
     }
 
     /// Computes digests for another node. Ranges that this node does not serve are marked as unreachable.
@@ -105,9 +106,10 @@ impl Reads {
             (0..ranges.len()).partition(|&index| is_served(&ranges[index]));
         let local_ranges = local.iter().map(|&index| ranges[index]).collect();
         let outcomes = local.into_iter().zip(self.local_digests(local_ranges, progress).await?);
-        let not_served =
-            |index| (index, Outcome::Unreachable("this node has no readable replica of the partition".to_owned()));
-        Ok(to_range_digests(outcomes.chain(unserved_indexes.into_iter().map(not_served))))
+        let not_served_outcome = |index| {
+            (index, Outcome::Unreachable("this node has no readable replica of the partition".to_owned()))
+        };
+        Ok(to_range_digests(outcomes.chain(unserved_indexes.into_iter().map(not_served_outcome))))
     }
 
     /// Computes the digests of ranges on the nodes that store them.
@@ -116,46 +118,47 @@ impl Reads {
         ranges: &[LaneRange],
         progress: &Arc<DigestProgress>,
     ) -> Result<Vec<v1::RangeDigest>, ApiError> {
-        let mut shards: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+        let mut range_indexes_by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
         let mut unknown_origin_outcomes = Vec::new();
         for (index, range) in ranges.iter().enumerate() {
             match self.shard_of(range.lane) {
-                Some(shard) => shards.entry(shard).or_default().push(index),
+                Some(shard) => range_indexes_by_shard.entry(shard).or_default().push(index),
                 None => unknown_origin_outcomes
                     .push((index, Outcome::Unreachable(unknown_origin_error(range.lane).message))),
             }
         }
         let ranges_in = |shard_ids: &[ShardId]| -> (Vec<usize>, Vec<LaneRange>) {
-            let indices = shard_ids.iter().filter_map(|shard| shards.get(shard)).flatten();
+            let indices = shard_ids.iter().filter_map(|shard| range_indexes_by_shard.get(shard)).flatten();
             indices.map(|&index| (index, ranges[index])).unzip()
         };
-        let local = |shard_ids: Vec<ShardId>| {
+        let digest_locally = |shard_ids: Vec<ShardId>| {
             let (indices, ranges) = ranges_in(&shard_ids);
             async move {
                 let outcomes = self.local_digests(ranges, progress).await?;
                 Ok(indices.into_iter().zip(outcomes).collect::<Vec<_>>())
             }
         };
-        let remote = |node: NodeId, shard_ids: Vec<ShardId>| {
+        let digest_remotely = |node: NodeId, shard_ids: Vec<ShardId>| {
             let (indices, ranges) = ranges_in(&shard_ids);
             async move {
                 let outcomes = self.peers().digests(node, &ranges, progress).await?;
-                let mut not_served = BTreeSet::new();
+                let mut not_served_outcome = BTreeSet::new();
                 let mut results = Vec::with_capacity(indices.len());
                 for ((index, range), outcome) in indices.into_iter().zip(ranges).zip(outcomes) {
                     match outcome {
-                        Outcome::Unreachable(_) => not_served.extend(self.shard_of(range.lane)),
+                        Outcome::Unreachable(_) => not_served_outcome.extend(self.shard_of(range.lane)),
                         outcome => results.push((index, outcome)),
                     }
                 }
-                Ok((results, not_served))
+                Ok((results, not_served_outcome))
             }
         };
-        let GatherResult { responses, unreachable_shards } =
-            self.gather(shards.keys().copied(), GATHER_TIMEOUT, local, remote).await?;
+        let GatherResult { responses, unreachable_shards } = self
+            .gather(range_indexes_by_shard.keys().copied(), GATHER_TIMEOUT, digest_locally, digest_remotely)
+            .await?;
         let unreachable_outcomes = unreachable_shards.iter().flat_map(|shard| {
             let reason = self.shard_unreachable_error(*shard).message;
-            let indices = shards.get(shard).into_iter().flatten();
+            let indices = range_indexes_by_shard.get(shard).into_iter().flatten();
             indices.map(move |&index| (index, Outcome::Unreachable(reason.clone())))
         });
         Ok(to_range_digests(

@@ -13,9 +13,9 @@ use crate::reads::Reads;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub lane: Lane,
-    pub start: Offset,
-    pub end: Offset,
-    pub bytes: u64,
+    pub start_offset: Offset,
+    pub end_offset: Offset,
+    pub retained_bytes: u64,
     /// The first offset at or after the requested time, or `end` if there is none.
     pub offset_at_time: Offset,
     /// Offset at which readers wait for an open transaction, or the lane's end if there is none.
@@ -25,8 +25,8 @@ pub struct Extent {
 impl Reads {
     /// Offset at which an open transaction blocks the readers of a lane, if any.
     pub fn blocked_at(&self, extent: &Extent) -> Option<Offset> {
-        Some(self.stable_offset(extent.lane, extent.last_stable_offset, extent.end))
-            .filter(|stable| *stable < extent.end)
+        Some(self.stable_offset(extent.lane, extent.last_stable_offset, extent.end_offset))
+            .filter(|stable| *stable < extent.end_offset)
     }
 
     /// Returns the offset up to which committed reads may go in a lane whose oldest open transaction begins at
@@ -100,29 +100,31 @@ pub(crate) fn extents_from_wire(response: &v1::ReadExtentsResponse) -> Result<Ve
 }
 
 fn extent_from_wire(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
-    let lane = extent
-        .lane
-        .as_ref()
-        .ok_or_else(|| ApiError::new(Reason::Internal, "invalid response from another node: an offset range does not specify a lane"))?;
-    let end = Offset(extent.end);
+    let lane = extent.lane.as_ref().ok_or_else(|| {
+        ApiError::new(
+            Reason::Internal,
+            "invalid response from another node: an offset range does not specify a lane",
+        )
+    })?;
+    let end_offset = Offset(extent.end);
     Ok(Extent {
         lane: Lane::try_from(lane)?,
-        start: Offset(extent.start),
-        end,
-        bytes: extent.bytes,
-        offset_at_time: extent.at.map_or(end, Offset),
-        last_stable_offset: extent.stable.map_or(end, Offset),
+        start_offset: Offset(extent.start),
+        end_offset,
+        retained_bytes: extent.bytes,
+        offset_at_time: extent.at.map_or(end_offset, Offset),
+        last_stable_offset: extent.stable.map_or(end_offset, Offset),
     })
 }
 
 pub fn extents_to_wire(extents: Vec<Extent>) -> Vec<v1::ReadExtent> {
     let lanes = extents.into_iter().map(|extent| v1::ReadExtent {
         lane: Some(extent.lane.into()),
-        start: extent.start.0,
-        end: extent.end.0,
-        bytes: extent.bytes,
+        start: extent.start_offset.0,
+        end: extent.end_offset.0,
+        bytes: extent.retained_bytes,
         at: Some(extent.offset_at_time.0),
-        stable: (extent.last_stable_offset < extent.end).then_some(extent.last_stable_offset.0),
+        stable: (extent.last_stable_offset < extent.end_offset).then_some(extent.last_stable_offset.0),
     });
     lanes.collect()
 }

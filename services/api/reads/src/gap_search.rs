@@ -11,9 +11,11 @@ use crate::remote_ranges::RemoteRange;
 pub enum ReadMode {
     /// Kafka's `read_uncommitted`: the outcome of a transaction does not matter.
     Uncommitted,
-    /// Kafka's `read_committed`: a batch with an unknown outcome is still returned if no other region knows more.
+    /// Kafka's `read_committed`: a batch whose transaction outcome is unknown is still returned if no other region
+    /// knows the outcome.
     Committed,
-    /// Subscriptions: a batch with an unknown outcome is a gap, and a failed fetch is reported as a gap instead of being retried.
+    /// Native subscriptions: a batch whose transaction outcome is unknown counts as a gap. A failed fetch is also
+    /// reported as a gap instead of being retried.
     Subscription,
 }
 
@@ -25,7 +27,7 @@ pub struct LocalGap {
     /// The lane's end in this region when the gap was found.
     pub lane_end: Offset,
     /// Whether the gap ends with batches that this region stores but whose transaction outcome it does not know.
-    pub is_undecided: bool,
+    pub has_unknown_outcome: bool,
 }
 
 /// Truncates a read before the first gap that follows readable batches, and returns the gap at `from`, if there is one.
@@ -33,39 +35,41 @@ pub(crate) fn split_at_gap(
     batches: &mut Vec<LaneBatch>,
     from: Offset,
     lane_end: Offset,
-    mode: ReadMode,
+    read_mode: ReadMode,
 ) -> Option<LocalGap> {
-    let is_unknown = |batch: &LaneBatch| {
-        mode != ReadMode::Uncommitted && batch.transaction_status == TransactionStatus::Unknown
+    let has_unknown_outcome = |batch: &LaneBatch| {
+        read_mode != ReadMode::Uncommitted && batch.transaction_status == TransactionStatus::Unknown
     };
     batches.retain(|batch| batch.next_offset() > from);
     let starts_gap = |pair: &[LaneBatch]| {
-        pair[1].base_offset > pair[0].next_offset() || (is_unknown(&pair[1]) && !is_unknown(&pair[0]))
+        pair[1].base_offset > pair[0].next_offset()
+            || (has_unknown_outcome(&pair[1]) && !has_unknown_outcome(&pair[0]))
     };
     if let Some(last) = batches.windows(2).position(starts_gap) {
         batches.truncate(last + 1);
     }
     let first_offset = batches.first()?.base_offset;
-    match batches.iter().take_while(|batch| is_unknown(batch)).last() {
-        Some(last) if first_offset <= from || mode == ReadMode::Subscription => {
-            Some(LocalGap { end_offset: last.next_offset(), lane_end, is_undecided: true })
+    match batches.iter().take_while(|batch| has_unknown_outcome(batch)).last() {
+        Some(last) if first_offset <= from || read_mode == ReadMode::Subscription => {
+            Some(LocalGap { end_offset: last.next_offset(), lane_end, has_unknown_outcome: true })
         }
         _ => (first_offset > from).then_some(LocalGap {
             end_offset: first_offset,
             lane_end,
-            is_undecided: false,
+            has_unknown_outcome: false,
         }),
     }
 }
 
-/// The next step after no other region has returned the requested offset.
+/// The reader's next step when no other region has returned the requested offset.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum GapFallback {
     /// The reader is told that events resume at this offset.
     SkipTo(Offset),
-    /// The reader gets what this region has.
+    /// The reader gets the batches that the local region stores.
     ReadLocal,
-    /// A fetch from this region failed. The events count as lost only once the region stops listing them.
+    /// A fetch from the named region failed and must be retried. The events count as lost only once that region no
+    /// longer reports having them.
     Retry(RegionName),
 }
 
@@ -75,40 +79,40 @@ pub(crate) struct GapSearch {
     gap: LocalGap,
     mode: ReadMode,
     /// The lowest offset after `read_offset` that some region is known to serve.
-    resume_at: Offset,
+    resume_offset: Offset,
     failed_region: Option<RegionName>,
 }
 
 impl GapSearch {
-    pub fn new(read_offset: Offset, gap: LocalGap, mode: ReadMode) -> Self {
-        Self { read_offset, gap, mode, resume_at: gap.end_offset, failed_region: None }
+    pub fn new(read_offset: Offset, gap: LocalGap, read_mode: ReadMode) -> Self {
+        Self { read_offset, gap, mode: read_mode, resume_offset: gap.end_offset, failed_region: None }
     }
 
     /// Returns whether to fetch the missing offset from the node that stores `remote_range`. Trimmed offsets are never
     /// fetched, even if that node still has them.
     pub fn should_fetch(&mut self, remote_range: &RemoteRange, first_untrimmed: Offset) -> bool {
-        let first_offset = remote_range.start.max(first_untrimmed).max(self.read_offset);
-        if first_offset > self.read_offset && first_offset < remote_range.end {
-            self.resume_at = self.resume_at.min(first_offset);
+        let first_offset = remote_range.start_offset.max(first_untrimmed).max(self.read_offset);
+        if first_offset > self.read_offset && first_offset < remote_range.end_offset {
+            self.resume_offset = self.resume_offset.min(first_offset);
         }
-        first_offset == self.read_offset && first_offset < remote_range.end
+        first_offset == self.read_offset && first_offset < remote_range.end_offset
     }
 
     /// Truncates a fetch to the batches that fill the gap, and returns whether any are left.
-    pub fn accept(&mut self, batches: &mut Vec<LaneBatch>) -> bool {
-        let needs_outcome = self.gap.is_undecided || self.mode == ReadMode::Subscription;
-        let mode = if needs_outcome { ReadMode::Subscription } else { ReadMode::Uncommitted };
-        if let Some(remote_gap) = split_at_gap(batches, self.read_offset, self.gap.lane_end, mode) {
-            self.resume_at = self.resume_at.min(remote_gap.end_offset);
+    pub fn accept_batches(&mut self, batches: &mut Vec<LaneBatch>) -> bool {
+        let needs_outcome = self.gap.has_unknown_outcome || self.mode == ReadMode::Subscription;
+        let read_mode = if needs_outcome { ReadMode::Subscription } else { ReadMode::Uncommitted };
+        if let Some(remote_gap) = split_at_gap(batches, self.read_offset, self.gap.lane_end, read_mode) {
+            self.resume_offset = self.resume_offset.min(remote_gap.end_offset);
             return false;
         }
         let is_usable = |batch: &&LaneBatch| {
             batch.base_offset < self.gap.end_offset
                 && !(needs_outcome && batch.transaction_status == TransactionStatus::Open)
         };
-        let usable_batches = batches.iter().take_while(is_usable).count();
-        batches.truncate(usable_batches);
-        usable_batches > 0
+        let usable_batch_count = batches.iter().take_while(is_usable).count();
+        batches.truncate(usable_batch_count);
+        usable_batch_count > 0
     }
 
     pub fn record_failure(&mut self, remote_range: &RemoteRange) {
@@ -117,14 +121,14 @@ impl GapSearch {
 
     pub fn finish(self) -> GapFallback {
         match (self.mode, self.failed_region) {
-            (ReadMode::Subscription, _) if self.resume_at < self.gap.end_offset => {
-                GapFallback::SkipTo(self.resume_at)
+            (ReadMode::Subscription, _) if self.resume_offset < self.gap.end_offset => {
+                GapFallback::SkipTo(self.resume_offset)
             }
             // Read locally again, because a transaction's outcome may have arrived since the gap was found.
             (ReadMode::Subscription, _) => GapFallback::ReadLocal,
             (_, Some(region)) => GapFallback::Retry(region),
-            (_, None) if self.gap.is_undecided => GapFallback::ReadLocal,
-            (_, None) => GapFallback::SkipTo(self.resume_at),
+            (_, None) if self.gap.has_unknown_outcome => GapFallback::ReadLocal,
+            (_, None) => GapFallback::SkipTo(self.resume_offset),
         }
     }
 }

@@ -18,44 +18,47 @@ fn batches(stored_batches: &[(u64, TransactionStatus)]) -> Vec<LaneBatch> {
     stored_batches.iter().map(batch).collect()
 }
 
-fn gap(next: u64, is_undecided: bool) -> LocalGap {
-    LocalGap { end_offset: Offset(next), lane_end: LANE_END, is_undecided }
+fn gap(end_offset: u64, has_unknown_outcome: bool) -> LocalGap {
+    LocalGap { end_offset: Offset(end_offset), lane_end: LANE_END, has_unknown_outcome }
 }
 
 /// Returns the number of batches that remain, and the gap at `from`.
 fn split(
     stored_batches: &[(u64, TransactionStatus)],
     from: u64,
-    mode: ReadMode,
+    read_mode: ReadMode,
 ) -> (usize, Option<LocalGap>) {
-    let mut read = batches(stored_batches);
-    let found_gap = split_at_gap(&mut read, Offset(from), LANE_END, mode);
-    (read.len(), found_gap)
+    let mut read_batches = batches(stored_batches);
+    let found_gap = split_at_gap(&mut read_batches, Offset(from), LANE_END, read_mode);
+    (read_batches.len(), found_gap)
 }
 
 fn remote_range(start: u64, end: u64) -> RemoteRange {
     let region = RegionName::new("us".to_owned()).unwrap();
-    RemoteRange { region, node: NodeId(1), start: Offset(start), end: Offset(end) }
+    RemoteRange { region, node: NodeId(1), start_offset: Offset(start), end_offset: Offset(end) }
 }
 
 /// Starts a search for the offsets from 10 to 100.
-fn start_search(mode: ReadMode, is_undecided: bool) -> GapSearch {
-    GapSearch::new(Offset(10), gap(100, is_undecided), mode)
+fn start_search(read_mode: ReadMode, is_undecided: bool) -> GapSearch {
+    GapSearch::new(Offset(10), gap(100, is_undecided), read_mode)
 }
 
 fn count_accepted(search: &mut GapSearch, stored_batches: &[(u64, TransactionStatus)]) -> usize {
-    let mut fetched = batches(stored_batches);
-    if search.accept(&mut fetched) { fetched.len() } else { 0 }
+    let mut fetched_batches = batches(stored_batches);
+    if search.accept_batches(&mut fetched_batches) { fetched_batches.len() } else { 0 }
 }
 
 #[test]
 fn read_ends_before_a_gap_and_the_next_read_finds_it() {
-    for mode in MODES {
-        assert_eq!(split(&[(0, Committed), (5, Committed), (20, Committed)], 3, mode), (2, None));
-        assert_eq!(split(&[(20, Committed)], 10, mode), (1, Some(gap(20, false))));
-        assert_eq!(split(&[], 150, mode), (0, None));
+    for read_mode in MODES {
+        assert_eq!(split(&[(0, Committed), (5, Committed), (20, Committed)], 3, read_mode), (2, None));
+        assert_eq!(split(&[(20, Committed)], 10, read_mode), (1, Some(gap(20, false))));
+        assert_eq!(split(&[], 150, read_mode), (0, None));
         let mut nothing_retained = vec![LaneBatch::gap_before(LANE_END)];
-        assert_eq!(split_at_gap(&mut nothing_retained, Offset(25), LANE_END, mode), Some(gap(150, false)));
+        assert_eq!(
+            split_at_gap(&mut nothing_retained, Offset(25), LANE_END, read_mode),
+            Some(gap(150, false))
+        );
     }
 }
 
@@ -63,9 +66,9 @@ fn read_ends_before_a_gap_and_the_next_read_finds_it() {
 fn unknown_outcomes_are_a_gap_only_for_readers_of_committed_events() {
     let stored_batches = [(0, Committed), (5, Unknown), (10, Unknown), (15, Aborted), (20, Unknown)];
     assert_eq!(split(&stored_batches, 0, ReadMode::Uncommitted), (5, None));
-    for mode in [ReadMode::Committed, ReadMode::Subscription] {
-        assert_eq!(split(&stored_batches, 0, mode), (1, None));
-        assert_eq!(split(&stored_batches, 5, mode), (3, Some(gap(15, true))));
+    for read_mode in [ReadMode::Committed, ReadMode::Subscription] {
+        assert_eq!(split(&stored_batches, 0, read_mode), (1, None));
+        assert_eq!(split(&stored_batches, 5, read_mode), (3, Some(gap(15, true))));
     }
     assert_eq!(split(&[(20, Unknown)], 10, ReadMode::Committed).1, Some(gap(20, false)));
     assert_eq!(split(&[(20, Unknown)], 10, ReadMode::Subscription).1, Some(gap(25, true)));
@@ -73,8 +76,8 @@ fn unknown_outcomes_are_a_gap_only_for_readers_of_committed_events() {
 
 #[test]
 fn skips_to_the_first_offset_that_any_region_has() {
-    for mode in MODES {
-        let mut search = start_search(mode, false);
+    for read_mode in MODES {
+        let mut search = start_search(read_mode, false);
         for (start, end) in [(50, 150), (20, 30), (100, 150), (0, 10)] {
             assert!(!search.should_fetch(&remote_range(start, end), Offset::ZERO));
         }
@@ -100,8 +103,8 @@ fn fetch_ends_where_this_region_has_the_lane_again() {
 
 #[test]
 fn accepts_only_decided_batches_when_the_outcome_is_needed() {
-    for (mode, is_undecided) in [(ReadMode::Committed, true), (ReadMode::Subscription, false)] {
-        let mut search = start_search(mode, is_undecided);
+    for (read_mode, is_undecided) in [(ReadMode::Committed, true), (ReadMode::Subscription, false)] {
+        let mut search = start_search(read_mode, is_undecided);
         assert_eq!(count_accepted(&mut search, &[(10, Aborted), (15, Committed), (20, Open)]), 2);
         assert_eq!(count_accepted(&mut search, &[(10, Committed), (15, Unknown)]), 1);
         assert_eq!(count_accepted(&mut search, &[(10, Open)]), 0);
@@ -113,12 +116,12 @@ fn accepts_only_decided_batches_when_the_outcome_is_needed() {
 
 #[test]
 fn kafka_retries_a_failed_fetch_and_a_subscription_continues_locally() {
-    let after_failure = |mode| {
-        let mut search = start_search(mode, false);
+    let fallback_after_failure = |read_mode| {
+        let mut search = start_search(read_mode, false);
         search.record_failure(&remote_range(0, 150));
         search.finish()
     };
-    assert_eq!(after_failure(ReadMode::Committed), GapFallback::Retry(remote_range(0, 150).region));
-    assert_eq!(after_failure(ReadMode::Subscription), GapFallback::ReadLocal);
+    assert_eq!(fallback_after_failure(ReadMode::Committed), GapFallback::Retry(remote_range(0, 150).region));
+    assert_eq!(fallback_after_failure(ReadMode::Subscription), GapFallback::ReadLocal);
     assert_eq!(start_search(ReadMode::Committed, false).finish(), GapFallback::SkipTo(Offset(100)));
 }

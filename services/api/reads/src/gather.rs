@@ -46,9 +46,9 @@ impl Reads {
     pub fn shard_of(&self, lane: Lane) -> Option<ShardId> {
         let state = self.catalog().state();
         let origin_region = state.region(lane.origin.region)?;
-        let is_known = origin_region.origins().any(|origin| origin == lane.origin);
-        let no = shard_of(lane.stream, lane.partition, origin_region.shard_count);
-        is_known.then_some(ShardId { origin: lane.origin, no })
+        let is_known_origin = origin_region.origins().any(|origin| origin == lane.origin);
+        let shard_number = shard_of(lane.stream, lane.partition, origin_region.shard_count);
+        is_known_origin.then_some(ShardId { origin: lane.origin, no: shard_number })
     }
 
     /// Returns the shards of a stream's partitions, for all origins.
@@ -56,10 +56,11 @@ impl Reads {
         let state = self.catalog().state();
         let partitions = || (0..row.settings.partitions).map(Partition);
         let region_shards = |region: &RegionRow| {
-            let numbers: BTreeSet<ShardNo> =
+            let shard_numbers: BTreeSet<ShardNo> =
                 partitions().map(|partition| shard_of(row.id, partition, region.shard_count)).collect();
-            let shards =
-                region.origins().flat_map(|origin| numbers.iter().map(move |&no| ShardId { origin, no }));
+            let shards = region.origins().flat_map(|origin| {
+                shard_numbers.iter().map(move |&shard_number| ShardId { origin, no: shard_number })
+            });
             shards.collect::<Vec<_>>()
         };
         state.regions().flat_map(|region| region_shards(region)).collect()
@@ -81,7 +82,7 @@ impl Reads {
         let deadline = Instant::now() + timeout;
         let mut unreachable_shards: BTreeSet<ShardId> = shards.into_iter().collect();
         let mut excluded_nodes: BTreeMap<ShardId, BTreeSet<NodeId>> = BTreeMap::new();
-        let mut parts = Vec::new();
+        let mut shard_responses = Vec::new();
         loop {
             let mut shards_by_source: BTreeMap<ReadSource, Vec<ShardId>> = BTreeMap::new();
             for &shard in &unreachable_shards {
@@ -92,11 +93,16 @@ impl Reads {
                 );
                 shards_by_source.entry(source).or_default().push(shard);
             }
-            let local_part = shards_by_source.remove(&ReadSource::Local);
-            unreachable_shards
-                .retain(|shard| !local_part.as_ref().is_some_and(|local_part| local_part.contains(shard)));
-            let local_part = async {
-                if let Some(local_part) = local_part { local(local_part).await.map(Some) } else { Ok(None) }
+            let local_shards = shards_by_source.remove(&ReadSource::Local);
+            unreachable_shards.retain(|shard| {
+                !local_shards.as_ref().is_some_and(|local_shards| local_shards.contains(shard))
+            });
+            let local_shards = async {
+                if let Some(local_shards) = local_shards {
+                    local(local_shards).await.map(Some)
+                } else {
+                    Ok(None)
+                }
             };
             let peer_shards = shards_by_source.into_iter().filter_map(|(source, shards)| match source {
                 ReadSource::Peer(node) => Some((node, shards)),
@@ -106,13 +112,13 @@ impl Reads {
                 let response = remote(node, shards.clone());
                 async move { (node, response.await, shards) }
             });
-            let (local_part, responses) = join(local_part, join_all(responses)).await;
-            parts.extend(local_part?);
+            let (local_shards, responses) = join(local_shards, join_all(responses)).await;
+            shard_responses.extend(local_shards?);
             let no_candidates = responses.is_empty();
             for (node, response, shards) in responses {
-                let unserved = match response {
+                let unserved_by_peer = match response {
                     Ok((part, not_served)) => {
-                        parts.push(part);
+                        shard_responses.push(part);
                         not_served
                     }
                     Err(PeerError::Rejected(error)) => return Err(error),
@@ -122,7 +128,7 @@ impl Reads {
                     }
                 };
                 for shard in shards {
-                    if unserved.contains(&shard) {
+                    if unserved_by_peer.contains(&shard) {
                         excluded_nodes.entry(shard).or_default().insert(node);
                     } else {
                         unreachable_shards.remove(&shard);
@@ -130,7 +136,7 @@ impl Reads {
                 }
             }
             if unreachable_shards.is_empty() || (no_candidates && Instant::now() >= deadline) {
-                return Ok(GatherResult { responses: parts, unreachable_shards });
+                return Ok(GatherResult { responses: shard_responses, unreachable_shards });
             }
             if no_candidates {
                 // Every replica has been tried, so start again after a pause: one may serve the shard after an

@@ -30,12 +30,12 @@ pub async fn local_lane_index(
             let open_transactions: BTreeMap<ProducerId, Offset> = open_transactions
                 .map(|(_, open_transactions)| (open_transactions.producer, open_transactions.first_offset))
                 .collect();
-            let mut states: BTreeMap<_, _> =
+            let mut producer_states: BTreeMap<_, _> =
                 reader.producers(lane, ProducerId(0), MAX_LISTED_PRODUCERS)?.into_iter().collect();
             for id in open_transactions.keys() {
-                states.extend(reader.producers(lane, *id, 1)?);
+                producer_states.extend(reader.producers(lane, *id, 1)?);
             }
-            producers.extend(states.into_iter().map(|(id, state)| v1::LaneProducer {
+            producers.extend(producer_states.into_iter().map(|(id, state)| v1::LaneProducer {
                 id: id.0,
                 epoch: state.epoch.0.into(),
                 last_sequence: state.batches.last().map(|batch| batch.last_sequence),

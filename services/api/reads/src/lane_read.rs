@@ -79,8 +79,8 @@ pub fn status_to_wire(status: TransactionStatus) -> WireStatus {
     }
 }
 
-pub(crate) fn status_from_wire(wire: WireStatus) -> TransactionStatus {
-    match wire {
+pub(crate) fn status_from_wire(wire_status: WireStatus) -> TransactionStatus {
+    match wire_status {
         WireStatus::Unspecified => TransactionStatus::Committed,
         WireStatus::Open => TransactionStatus::Open,
         WireStatus::Aborted => TransactionStatus::Aborted,
@@ -101,39 +101,39 @@ pub type LaneRead = (Vec<LaneBatch>, Offset, BytePermit);
 /// for all of it: holding one permit while waiting for more could deadlock.
 pub async fn read_with_permit<E, F>(
     budget: &ByteBudget,
-    limit: usize,
+    limit_bytes: usize,
     read: impl Fn() -> F,
 ) -> Result<LaneRead, E>
 where
     F: Future<Output = Result<(Vec<LaneBatch>, Offset), E>>,
 {
-    let mut needed_bytes = limit as u64;
+    let mut needed_bytes = limit_bytes as u64;
     loop {
         let mut permit = budget.acquire(needed_bytes.min(budget.capacity())).await.unwrap_or_default();
         let (batches, end) = read().await?;
-        let bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
-        if bytes <= permit.bytes() || needed_bytes >= budget.capacity() {
+        let read_bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
+        if read_bytes <= permit.bytes() || needed_bytes >= budget.capacity() {
             // Release the unused part of the permit.
-            return Ok((batches, end, permit.split(bytes)));
+            return Ok((batches, end, permit.split(read_bytes)));
         }
-        needed_bytes = bytes;
+        needed_bytes = read_bytes;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, Marker, set_transactional_flag};
+    use meridian_batch::{BatchBuilder, Codec, Event, TransactionMarker, set_transactional_flag};
     use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
     use super::*;
 
     #[test]
     fn native_readers_see_committed_batches_up_to_open_transaction() {
-        let mut plain = BatchBuilder::new(Codec::None);
-        plain.push(&Event::default()).unwrap();
-        let plain = plain.build().unwrap();
+        let mut plain_batch = BatchBuilder::new(Codec::None);
+        plain_batch.push(&Event::default()).unwrap();
+        let plain_batch = plain_batch.build().unwrap();
         let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
-        let marker = Marker {
+        let marker = TransactionMarker {
             producer,
             epoch,
             is_committed: true,
@@ -141,15 +141,15 @@ mod tests {
             fences_previous_epoch: false,
         };
         let (marker, events) =
-            (marker.to_batch(Timestamp(1)).unwrap(), set_transactional_flag(plain.clone()));
-        let stored = [
+            (marker.to_batch(Timestamp(1)).unwrap(), set_transactional_flag(plain_batch.clone()));
+        let stored_batches = [
             (&events, TransactionStatus::Committed),
             (&marker, TransactionStatus::Committed),
             (&events, TransactionStatus::Aborted),
             (&events, TransactionStatus::Unknown),
             (&events, TransactionStatus::Unknown),
             (&events, TransactionStatus::Open),
-            (&plain, TransactionStatus::Committed),
+            (&plain_batch, TransactionStatus::Committed),
         ];
         let batch = |(base, (batch, status)): (u64, (&Bytes, TransactionStatus))| LaneBatch {
             base_offset: Offset(base),
@@ -158,10 +158,11 @@ mod tests {
             batch: batch.clone(),
             transaction_status: status_from_wire(status_to_wire(status)),
         };
-        let (visible_batches, end) = committed_view(((0..).zip(stored).map(batch).collect(), Offset(7)));
+        let (visible_batches, end) =
+            committed_view(((0..).zip(stored_batches).map(batch).collect(), Offset(7)));
         let gap =
             LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) };
-        assert_eq!((&visible_batches[0].batch, &visible_batches[3], end), (&plain, &gap, Offset(5)));
+        assert_eq!((&visible_batches[0].batch, &visible_batches[3], end), (&plain_batch, &gap, Offset(5)));
         assert_eq!(
             visible_batches.iter().map(LaneBatch::is_hidden).collect::<Vec<_>>(),
             [false, true, true, false]

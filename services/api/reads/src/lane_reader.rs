@@ -52,12 +52,12 @@ pub struct LaneReader<'a> {
     pub start_offset: Offset,
     /// Bytes to read; the first batch may be larger.
     pub max_bytes: usize,
-    pub mode: ReadMode,
-    /// The replica to read in this region. With `Unavailable`, the read looks for one.
+    pub read_mode: ReadMode,
+    /// The replica to read in this region. If it is `Unavailable`, the read searches for a replica.
     pub source: ReadSource,
     /// Cache of the offset ranges that other regions store. `None` if the read must stay in this region.
     pub remote_ranges: Option<&'a RemoteRangesCache>,
-    pub budget: &'a ByteBudget,
+    pub memory_budget: &'a ByteBudget,
     /// Whether the caller already has a permit from `budget`. If so, the read never waits for memory, because two such
     /// callers would deadlock.
     pub holds_memory: bool,
@@ -87,12 +87,14 @@ impl LaneReader<'_> {
         let Some((mut batches, end, memory)) = self.read_within_budget(self.source).await? else {
             return Ok(None);
         };
-        let has_unknown =
+        let has_unknown_outcome =
             || batches.iter().any(|batch| batch.transaction_status == TransactionStatus::Unknown);
         let has_gaps = || self.reads.missed_gaps(self.lane.stream).iter().any(|gap| gap.lane == self.lane);
-        // Kafka readers look for an outcome in other regions only if the transaction's marker may be in a gap.
-        let skips_outcome_search = self.mode == ReadMode::Committed && !(has_unknown() && has_gaps());
-        let mode = if skips_outcome_search { ReadMode::Uncommitted } else { self.mode };
+        // Kafka readers ask other regions for a transaction's outcome only if its commit or abort marker may be in a
+        // gap.
+        let skips_outcome_search =
+            self.read_mode == ReadMode::Committed && !(has_unknown_outcome() && has_gaps());
+        let mode = if skips_outcome_search { ReadMode::Uncommitted } else { self.read_mode };
         let gap = split_at_gap(&mut batches, self.start_offset, end, mode);
         Ok(Some(((batches, end, memory), gap)))
     }
@@ -103,18 +105,18 @@ impl LaneReader<'_> {
         remote_ranges: &RemoteRangesCache,
         known_gap: &mut Option<LocalGap>,
     ) -> Result<Option<LaneRead>, PeerError> {
-        let Self { reads, lane, start_offset, mode, .. } = *self;
+        let Self { reads, lane, start_offset, read_mode, .. } = *self;
         let remote_ranges = remote_ranges.get(reads, lane.stream).await;
         let lane_ranges = remote_ranges.get(&lane).map_or(&[][..], Vec::as_slice);
         let (mut search, first_untrimmed) =
-            (GapSearch::new(start_offset, gap, mode), reads.first_untrimmed(lane));
+            (GapSearch::new(start_offset, gap, read_mode), reads.first_untrimmed(lane));
         for remote_range in lane_ranges {
             if !search.should_fetch(remote_range, first_untrimmed) {
                 continue;
             }
             match self.read_within_budget(ReadSource::Peer(remote_range.node)).await {
                 Ok(Some((mut batches, _, memory))) => {
-                    if search.accept(&mut batches) {
+                    if search.accept_batches(&mut batches) {
                         *known_gap = Some(gap);
                         return Ok(Some((batches, gap.lane_end, memory)));
                     }
@@ -139,7 +141,7 @@ impl LaneReader<'_> {
     }
 
     async fn read_within_budget(&self, source: ReadSource) -> Result<Option<LaneRead>, PeerError> {
-        let Self { reads, lane, start_offset, max_bytes, budget, .. } = *self;
+        let Self { reads, lane, start_offset, max_bytes, memory_budget, .. } = *self;
         let read = || async move {
             match source {
                 ReadSource::Local => {
@@ -154,15 +156,15 @@ impl LaneReader<'_> {
             }
         };
         if !self.holds_memory {
-            return read_with_permit(budget, max_bytes, read).await.map(Some);
+            return read_with_permit(memory_budget, max_bytes, read).await.map(Some);
         }
-        let Some(mut memory) = budget.try_acquire(max_bytes as u64) else { return Ok(None) };
+        let Some(mut memory) = memory_budget.try_acquire(max_bytes as u64) else { return Ok(None) };
         let (batches, end) = read().await?;
-        let bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
-        let Some(extra_permit) = budget.try_acquire(bytes.saturating_sub(memory.bytes())) else {
+        let read_bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
+        let Some(extra_permit) = memory_budget.try_acquire(read_bytes.saturating_sub(memory.bytes())) else {
             return Ok(None);
         };
         memory.merge(extra_permit);
-        Ok(Some((batches, end, memory.split(bytes))))
+        Ok(Some((batches, end, memory.split(read_bytes))))
     }
 }

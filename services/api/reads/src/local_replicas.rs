@@ -35,14 +35,14 @@ impl Reads {
                     None => None,
                 };
                 let offset_at_time = offset_at_time.unwrap_or(state.end);
-                let bytes = state.bytes.saturating_sub(state.dropped_bytes);
+                let retained_bytes = state.total_bytes.saturating_sub(state.dropped_bytes);
                 let last_stable_offset =
                     reads.stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end);
                 extents.push(Extent {
                     lane,
-                    start: state.start,
-                    end: state.end,
-                    bytes,
+                    start_offset: state.start,
+                    end_offset: state.end,
+                    retained_bytes,
                     offset_at_time,
                     last_stable_offset,
                 });
@@ -62,15 +62,15 @@ impl Reads {
         let reader = self.host().reader();
         // Caught-up readers are served from the cache without a blocking thread.
         let cached_read = self.shard_of(lane).and_then(|shard| reader.cached_lane(shard, lane, from, limit));
-        let read = match cached_read {
-            Some(read) => read,
+        let lane_read = match cached_read {
+            Some(lane_read) => lane_read,
             None => run_blocking(move || reader.lane_frames(lane, from, limit)).await?,
         };
-        if read.frames.is_empty() && from < read.end {
+        if lane_read.frames.is_empty() && from < lane_read.end_offset {
             // No events are retained between `from` and the end offset observed before the read.
-            return Ok((vec![LaneBatch::gap_before(read.end)], read.end));
+            return Ok((vec![LaneBatch::gap_before(lane_read.end_offset)], lane_read.end_offset));
         }
-        let events = read.frames.into_iter().filter(|frame| frame.header.kind == FrameKind::Events);
+        let events = lane_read.frames.into_iter().filter(|frame| frame.header.kind == FrameKind::Events);
         let batches = events.map(|frame| LaneBatch {
             base_offset: frame.header.base_offset,
             event_count: frame.header.events,
@@ -82,7 +82,7 @@ impl Reads {
         if batches.iter().any(|batch| transactional_producer(batch).is_some()) {
             Box::pin(self.resolve_outcomes(lane, &mut batches)).await?;
         }
-        Ok((batches, read.end))
+        Ok((batches, lane_read.end_offset))
     }
 
     async fn resolve_outcomes(&self, lane: Lane, batches: &mut [LaneBatch]) -> Result<(), ApiError> {
@@ -90,13 +90,13 @@ impl Reads {
         let (reader, from, end_offset) =
             (self.host().reader(), first_batch.base_offset, last_batch.next_offset());
         // Read the lane's start offset last, because dropping events also drops their transaction index rows.
-        let lookup = move || {
+        let look_up_outcomes = move || {
             Ok((
                 reader.transaction_outcomes(lane, from, end_offset)?,
                 reader.lane(lane)?.map_or(end_offset, |state| state.start),
             ))
         };
-        let (outcomes, start) = run_blocking(lookup).await?;
+        let (outcomes, start) = run_blocking(look_up_outcomes).await?;
         let skipped_before = self.skipped_before(lane);
         for batch in batches {
             let Some(producer) = transactional_producer(batch) else { continue };

@@ -1,7 +1,8 @@
-//! Computes how much of a shard would be lost with this region, from the other regions' durable marks. Performs no I/O.
+//! Computes how much of a shard would be lost if this region were destroyed. Performs no I/O.
 //!
-//! Regions send their marks when they connect, so a node that has just started may not know how much of its existing
-//! log they have. Frames written since the start are in another region only if a mark says so.
+//! Each other region reports a durable mark, the log position up to which it has stored the shard. Marks arrive when
+//! regions connect, so a node that has just started may not know how much of its existing log they have. Frames written
+//! since the start count as mirrored only if a mark covers them.
 
 use meridian_mirror::DurableMark;
 use meridian_shard::ShardTotals;
@@ -17,28 +18,30 @@ pub(crate) struct MissingFrames {
 }
 
 impl MissingFrames {
-    /// Returns the part that a region with this mark lacks.
-    pub fn beyond(mark: DurableMark, local: ShardTotals) -> Self {
-        let events = local.events.saturating_sub(mark.totals.events);
-        let bytes = local.bytes.saturating_sub(mark.totals.bytes);
+    /// Returns the part of the shard's log after `mark`, the position that another region has durably stored.
+    pub fn beyond(mark: DurableMark, local_totals: ShardTotals) -> Self {
+        let events = local_totals.events.saturating_sub(mark.totals.events);
+        let bytes = local_totals.bytes.saturating_sub(mark.totals.bytes);
         Self { last_mirrored_seq: mark.seq, totals: ShardTotals { events, bytes } }
     }
 }
 
-/// Returns the part of a shard that no other region has, or `None` if it is unknown.
+/// Returns the part of a shard that no other region has, or `None` if that is unknown.
 ///
-/// `marks` has each other region's mark, if it sent one. `initial_end` is the log's end when this node started to
-/// receive marks, or `None` if its replica is still incomplete.
+/// `durable_marks` has the log position that each other region reported as stored, if any. `initial_end` is the log's
+/// end when this node started to receive these reports, or `None` if its replica is still incomplete.
 pub(crate) fn potential_loss(
-    local: ShardTotals,
+    local_totals: ShardTotals,
     initial_end: Option<Seq>,
-    marks: &[Option<DurableMark>],
+    durable_marks: &[Option<DurableMark>],
 ) -> Option<MissingFrames> {
-    let furthest_mark = marks.iter().flatten().max_by_key(|mark| mark.seq).copied().unwrap_or_default();
-    let missing = MissingFrames::beyond(furthest_mark, local);
-    let all_reported = marks.iter().all(Option::is_some);
+    let furthest_mark =
+        durable_marks.iter().flatten().max_by_key(|mark| mark.seq).copied().unwrap_or_default();
+    let missing_frames = MissingFrames::beyond(furthest_mark, local_totals);
+    let all_reported = durable_marks.iter().all(Option::is_some);
     let initial_end = initial_end?;
-    (missing.totals.events == 0 || all_reported || furthest_mark.seq >= initial_end).then_some(missing)
+    (missing_frames.totals.events == 0 || all_reported || furthest_mark.seq >= initial_end)
+        .then_some(missing_frames)
 }
 
 #[cfg(test)]
@@ -46,30 +49,39 @@ mod tests {
     use super::*;
 
     /// Returns the totals of a log with ten events per frame.
-    fn totals(frames: u64) -> ShardTotals {
-        ShardTotals { events: 10 * frames, bytes: 100 * frames }
+    fn totals(frame_count: u64) -> ShardTotals {
+        ShardTotals { events: 10 * frame_count, bytes: 100 * frame_count }
     }
 
-    fn mark_at(frames: u64) -> Option<DurableMark> {
+    fn durable_mark_at(frames: u64) -> Option<DurableMark> {
         Some(DurableMark { seq: Seq(frames), totals: totals(frames), ..DurableMark::default() })
     }
 
-    fn lost_events(local: u64, initial_end: u64, marks: &[Option<DurableMark>]) -> Option<u64> {
-        potential_loss(totals(local), Some(Seq(initial_end)), marks).map(|missing| missing.totals.events)
+    fn lost_events(
+        local_totals: u64,
+        initial_end: u64,
+        durable_marks: &[Option<DurableMark>],
+    ) -> Option<u64> {
+        potential_loss(totals(local_totals), Some(Seq(initial_end)), durable_marks)
+            .map(|missing_frames| missing_frames.totals.events)
     }
 
     #[test]
     fn loss_is_unknown_after_restart_until_regions_report() {
         assert_eq!(lost_events(20, 20, &[None, None]), None);
-        assert_eq!(lost_events(20, 20, &[mark_at(15), None]), None, "the other may have more");
-        assert_eq!(lost_events(20, 20, &[mark_at(20), None]), Some(0), "one that has all is enough");
-        assert_eq!(lost_events(20, 20, &[mark_at(15), mark_at(12)]), Some(50), "nobody else can have more");
+        assert_eq!(lost_events(20, 20, &[durable_mark_at(15), None]), None, "the other may have more");
+        assert_eq!(lost_events(20, 20, &[durable_mark_at(20), None]), Some(0), "one that has all is enough");
+        assert_eq!(
+            lost_events(20, 20, &[durable_mark_at(15), durable_mark_at(12)]),
+            Some(50),
+            "nobody else can have more"
+        );
     }
 
     #[test]
     fn unreachable_region_does_not_hide_new_loss() {
-        assert_eq!(lost_events(30, 20, &[mark_at(21), None]), Some(90));
-        assert_eq!(lost_events(30, 20, &[mark_at(19), None]), None);
+        assert_eq!(lost_events(30, 20, &[durable_mark_at(21), None]), Some(90));
+        assert_eq!(lost_events(30, 20, &[durable_mark_at(19), None]), None);
     }
 
     #[test]
@@ -80,6 +92,6 @@ mod tests {
 
     #[test]
     fn incomplete_replica_reports_unknown_loss() {
-        assert_eq!(potential_loss(totals(3), None, &[mark_at(9)]), None);
+        assert_eq!(potential_loss(totals(3), None, &[durable_mark_at(9)]), None);
     }
 }

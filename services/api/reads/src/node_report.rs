@@ -12,7 +12,7 @@ use crate::reads::Reads;
 
 pub fn node_report(reads: &Reads) -> v1::NodeWord {
     v1::NodeWord {
-        usage: usage(reads),
+        usage: node_usage(reads),
         inbound: inbound_links(reads),
         arrivals: ingest_rates(reads),
         max_feature_level: MAX_FEATURE_LEVEL,
@@ -33,7 +33,7 @@ pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
 }
 
 /// Returns this node's version and disk usage, or `None` before the first disk sample.
-pub fn usage(reads: &Reads) -> Option<v1::NodeUsage> {
+pub fn node_usage(reads: &Reads) -> Option<v1::NodeUsage> {
     let usage = v1::NodeUsage {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         started_at_ms: reads.node_info().started_at().0,
@@ -48,22 +48,23 @@ fn ingest_rates(reads: &Reads) -> Option<v1::Arrivals> {
     let mut led_shards: BTreeMap<RegionId, Vec<ShardId>> = BTreeMap::new();
     for shard in reads.host().all_shards() {
         // Events recovered from a past incarnation are not new publishes.
-        let is_current = shard.id.origin == local_origin || shard.id.origin.region != local_origin.region;
-        if is_current && shard.progress().leader_epoch.is_some() {
+        let is_current_incarnation =
+            shard.id.origin == local_origin || shard.id.origin.region != local_origin.region;
+        if is_current_incarnation && shard.progress().leader_epoch.is_some() {
             led_shards.entry(shard.id.origin.region).or_default().push(shard.id);
         }
     }
     let (state, samples) = (reads.catalog().state(), reads.overview_state().ingest_samples.lock());
     // Return `None` without samples, even if the node leads no shard.
     let _ = samples.rate([])?;
-    let arrival = |(region, shards)| {
+    let to_ingest_rate = |(region, shards)| {
         let origin = state.region(region)?.name.to_string();
         Some(v1::Arrival { origin, rate: samples.rate(shards) })
     };
-    Some(v1::Arrivals { by_origin: led_shards.into_iter().filter_map(arrival).collect() })
+    Some(v1::Arrivals { by_origin: led_shards.into_iter().filter_map(to_ingest_rate).collect() })
 }
 
-fn millis(duration: Duration) -> u64 {
+fn duration_to_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -82,7 +83,7 @@ fn link_to_wire(region: String, status: LinkStatus) -> v1::Link {
         backlog: Some(v1::Backlog {
             events: status.lag_events,
             bytes: status.lag_bytes,
-            oldest_ms: status.oldest_missing_age.map_or(0, millis),
+            oldest_ms: status.oldest_missing_age.map_or(0, duration_to_ms),
             age_unknown: status.oldest_missing_age.is_none(),
         }),
         known: Some(status.is_lag_known),

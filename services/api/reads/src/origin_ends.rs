@@ -14,7 +14,7 @@ use meridian_types::{Cursor, Hlc, NodeId, Origin, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::origin_ends_cache::{OriginEnds, SharedEnds};
+use crate::origin_ends_cache::{OriginEnds, SharedOriginEnds};
 use crate::reads::Reads;
 
 /// How long readers wait for an origin that does not answer. Links need 10 s to switch to a relay.
@@ -22,8 +22,8 @@ const ORIGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest time between two lookups of one stream in one origin.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// How long batches are delivered without checking the origin's lane ends, after a node of release 0.2.0, which lacks
-/// that call, has responded.
+/// After a node of release 0.2.0 responds, which cannot report lane end offsets, batches are delivered without that
+/// check for this long.
 const UNSUPPORTED_BYPASS_MS: u64 = 60 * 1000;
 
 /// A node's response. `None` if the node runs release 0.2.0 or forwarded the call to one that does.
@@ -31,10 +31,10 @@ type OriginEndsReply = Option<v1::ReadOriginEndsResponse>;
 
 impl Reads {
     /// Starts the task that looks up ends for as long as readers request them.
-    pub fn spawn_origin_lookups(&self, stream: StreamId, origin: Origin, shared_ends: Arc<SharedEnds>) {
+    pub fn spawn_origin_lookups(&self, stream: StreamId, origin: Origin, shared_ends: Arc<SharedOriginEnds>) {
         let reads = self.clone();
         tokio::spawn(async move {
-            let lookups = Box::pin(async {
+            let lookup_loop = Box::pin(async {
                 let mut preferred_node = None;
                 loop {
                     let ends = reads.look_up_origin(stream, origin, &shared_ends, &mut preferred_node).await;
@@ -46,7 +46,7 @@ impl Reads {
                 }
             });
             tokio::select! {
-                () = lookups => {}
+                () = lookup_loop => {}
                 () = reads.until_draining() => {}
             }
         });
@@ -58,7 +58,7 @@ impl Reads {
         &self,
         stream: StreamId,
         origin: Origin,
-        shared_ends: &SharedEnds,
+        shared_ends: &SharedOriginEnds,
         preferred_node: &mut Option<NodeId>,
     ) -> OriginEnds {
         let (started, local_region) = (Instant::now(), self.host().local_origin().region);
@@ -90,25 +90,29 @@ impl Reads {
                 }
                 None => {}
             }
-            let tracker = self.overview_state();
-            let outage = tracker.stalls.lock().unreachable_for(origin.region, tracker.now());
-            if let Some(covered_hlc) =
-                timeout_watermark(required_hlc, self.clock().now(), started.elapsed(), outage)
-            {
+            let overview_state = self.overview_state();
+            let outage_duration =
+                overview_state.stalls.lock().unreachable_for(origin.region, overview_state.now());
+            if let Some(covered_hlc) = releasable_hlc_after_timeout(
+                required_hlc,
+                self.clock().now(),
+                started.elapsed(),
+                outage_duration,
+            ) {
                 return self.fallback_ends(stream, origin, covered_hlc, shared_ends);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Returns substitute lane ends for an unreachable origin. They let readers deliver every batch that this node has
-    /// from it, even if the origin's clock is ahead.
+    /// Returns substitute lane end offsets for an unreachable origin region. They let readers deliver every batch that
+    /// this node has from that region, even if the region's clock is ahead.
     fn fallback_ends(
         &self,
         stream: StreamId,
         origin: Origin,
         covered_hlc: Hlc,
-        shared_ends: &SharedEnds,
+        shared_ends: &SharedOriginEnds,
     ) -> OriginEnds {
         let state = self.catalog().state();
         let Some(region) = state.region(origin.region) else {
@@ -142,7 +146,9 @@ impl Reads {
         while let Some((node, response)) = calls.next().await {
             match response {
                 Ok(response) => return Some((node, response)),
-                Err(error) => tracing::debug!(%node, ?error, "failed to get an origin region's end offsets from one of its nodes"),
+                Err(error) => {
+                    tracing::debug!(%node, ?error, "failed to get an origin region's end offsets from one of its nodes")
+                }
             }
         }
         None
@@ -158,7 +164,7 @@ impl Reads {
     ) -> Result<OriginEndsReply, ApiError> {
         let origin = meridian_wire::parse_origin(request.origin.as_ref())?;
         let stream = StreamId(request.stream_id);
-        let not_ready = || {
+        let not_ready_error = || {
             let message = format!(
                 "this node cannot get the end offsets of stream {stream} from the origin region; use another node"
             );
@@ -166,7 +172,7 @@ impl Reads {
         };
         if origin != self.host().local_origin() {
             if request.forwarded || origin.region == self.host().local_origin().region {
-                return Err(not_ready());
+                return Err(not_ready_error());
             }
             request.forwarded = true;
             let nodes = self.nodes_in(|region| region == origin.region);
@@ -174,36 +180,43 @@ impl Reads {
                 .first_response(nodes, &request)
                 .await
                 .map(|(_, response)| response)
-                .ok_or_else(not_ready);
+                .ok_or_else(not_ready_error);
         }
         let time_ms = self.clock().now().0;
-        let row = self.catalog().state().stream(stream).cloned().ok_or_else(not_ready)?;
-        let mut shards = self.shards_of_stream(&row);
+        let stream_row = self.catalog().state().stream(stream).cloned().ok_or_else(not_ready_error)?;
+        let mut shards = self.shards_of_stream(&stream_row);
         shards.retain(|shard| shard.origin == origin);
         let mut ends = Cursor::start(stream);
         for extent in self.confirmed_extents(stream, shards).await? {
-            // End one event into an open transaction, so that a reader sees it and can decide whether to wait.
-            let end =
-                self.blocked_at(&extent).map_or(extent.end, |first_open_offset| first_open_offset.plus(1));
+            // Report the lane as ending one event into an open transaction, so that a reader sees the transaction and
+            // can decide whether to wait.
+            let end = self
+                .blocked_at(&extent)
+                .map_or(extent.end_offset, |first_open_offset| first_open_offset.plus(1));
             ends.set(origin, extent.lane.partition, end);
         }
         Ok(Some(v1::ReadOriginEndsResponse { ends: ends.to_bytes().into(), time_ms }))
     }
 }
 
-/// Returns the HLC up to which batches are released after a failed lookup, or `None` if readers must keep waiting.
-/// `outage` is how long the link has been down.
+/// Returns the HLC up to which batches may be delivered after a failed lookup, or `None` if readers must keep waiting.
+/// `outage_duration` is how long the link has been down.
 ///
-/// Batches stored after the wait or the outage began are not released, because their arrival shows that the origin is
+/// Batches stored after the wait or the outage began are still delayed, because their arrival shows that the origin is
 /// back.
-fn timeout_watermark(required_hlc: Hlc, now: Timestamp, waited: Duration, outage: Duration) -> Option<Hlc> {
+fn releasable_hlc_after_timeout(
+    required_hlc: Hlc,
+    now: Timestamp,
+    wait_duration: Duration,
+    outage_duration: Duration,
+) -> Option<Hlc> {
     let hlc_before_now = |time: Duration| {
         Hlc::at(Timestamp(now.0.saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))))
     };
-    if outage >= ORIGIN_TIMEOUT && required_hlc <= hlc_before_now(outage) {
-        return Some(hlc_before_now(outage));
+    if outage_duration >= ORIGIN_TIMEOUT && required_hlc <= hlc_before_now(outage_duration) {
+        return Some(hlc_before_now(outage_duration));
     }
-    (waited >= ORIGIN_TIMEOUT).then(|| required_hlc.max(hlc_before_now(waited)))
+    (wait_duration >= ORIGIN_TIMEOUT).then(|| required_hlc.max(hlc_before_now(wait_duration)))
 }
 
 #[cfg(test)]
@@ -213,12 +226,12 @@ mod tests {
     #[test]
     fn readers_wait_for_unreachable_origin_until_timeout() {
         let hlc_at = |seconds: u64| Hlc::at(Timestamp(seconds * 1000));
-        let watermark = |required_hlc, waited, outage| {
-            timeout_watermark(
+        let watermark = |required_hlc, wait_duration, outage_duration| {
+            releasable_hlc_after_timeout(
                 hlc_at(required_hlc),
                 Timestamp(100_000),
-                Duration::from_secs(waited),
-                Duration::from_secs(outage),
+                Duration::from_secs(wait_duration),
+                Duration::from_secs(outage_duration),
             )
         };
         assert_eq!(watermark(10, 29, 29), None);

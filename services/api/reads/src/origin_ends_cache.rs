@@ -32,35 +32,35 @@ impl OriginEnds {
 
     /// Returns a lower bound for the HLC of a lane's batches from `next_offset` on.
     pub fn lower_bound(&self, lane: Lane, next_offset: Offset) -> Hlc {
-        let is_missing = next_offset < self.ends.next(lane.origin, lane.partition);
-        if is_missing { Hlc::ZERO } else { Hlc(self.covered_hlc.0.saturating_add(1)) }
+        let has_unread_events = next_offset < self.ends.next(lane.origin, lane.partition);
+        if has_unread_events { Hlc::ZERO } else { Hlc(self.covered_hlc.0.saturating_add(1)) }
     }
 }
 
 /// The ends of one stream in one origin, and the readers that wait for newer ones.
 #[derive(Debug)]
-pub struct SharedEnds(Mutex<State>);
+pub struct SharedOriginEnds(Mutex<LookupState>);
 
 #[derive(Debug)]
-struct State {
+struct LookupState {
     latest_ends: Arc<OriginEnds>,
     refreshed_at: Option<Instant>,
     /// The highest HLC of a batch that a reader is delaying until newer lane ends arrive.
     requested_hlc: Hlc,
     /// Whether a reader has requested a lookup since the last attempt began.
     is_requested: bool,
-    has_task: bool,
+    has_lookup_task: bool,
     waiters: Vec<Arc<Notify>>,
 }
 
-impl SharedEnds {
+impl SharedOriginEnds {
     pub fn latest(&self) -> Arc<OriginEnds> {
         self.0.lock().latest_ends.clone()
     }
 
-    /// Requests newer ends than `seen_ends` for a reader that is delaying a batch, and registers `waiter`. Returns
-    /// `true` if the caller must start the lookup task.
-    pub fn request(
+    /// Requests lane end offsets newer than `seen_ends`, for a reader that cannot deliver a batch without them, and
+    /// registers `waiter`. Returns `true` if the caller must start the lookup task.
+    pub fn request_refresh(
         &self,
         seen_ends: &Arc<OriginEnds>,
         held_hlc: Hlc,
@@ -80,7 +80,7 @@ impl SharedEnds {
         if !state.waiters.iter().any(|existing| Arc::ptr_eq(existing, waiter)) {
             state.waiters.push(waiter.clone());
         }
-        !std::mem::replace(&mut state.has_task, true)
+        !std::mem::replace(&mut state.has_lookup_task, true)
     }
 
     /// Starts a lookup attempt. Returns the highest HLC of the batches that readers have delayed so far.
@@ -102,28 +102,28 @@ impl SharedEnds {
     /// Whether another lookup was requested. If not, the task must end.
     pub fn should_continue(&self) -> bool {
         let mut state = self.0.lock();
-        state.has_task = state.is_requested;
-        state.has_task
+        state.has_lookup_task = state.is_requested;
+        state.has_lookup_task
     }
 }
 
 /// The shared lane ends, per stream and origin.
 #[derive(Debug, Default)]
-pub struct OriginEndsCache(Mutex<HashMap<(StreamId, Origin), Arc<SharedEnds>>>);
+pub struct OriginEndsCache(Mutex<HashMap<(StreamId, Origin), Arc<SharedOriginEnds>>>);
 
 impl OriginEndsCache {
-    pub fn get(&self, stream: StreamId, origin: Origin) -> Arc<SharedEnds> {
+    pub fn get(&self, stream: StreamId, origin: Origin) -> Arc<SharedOriginEnds> {
         let mut entries = self.0.lock();
         if entries.len() >= MAX_CACHED_ENTRIES && !entries.contains_key(&(stream, origin)) {
             entries.retain(|_, shared_ends| Arc::strong_count(shared_ends) > 1);
         }
         let new_entry = || {
-            Arc::new(SharedEnds(Mutex::new(State {
+            Arc::new(SharedOriginEnds(Mutex::new(LookupState {
                 latest_ends: Arc::new(OriginEnds::unknown(stream, Hlc::ZERO)),
                 refreshed_at: None,
                 requested_hlc: Hlc::ZERO,
                 is_requested: false,
-                has_task: false,
+                has_lookup_task: false,
                 waiters: Vec::new(),
             })))
         };
@@ -153,9 +153,9 @@ mod tests {
         let (shared_ends, now) = (OriginEndsCache::default().get(STREAM, Origin::default()), Instant::now());
         let (initial_ends, waiter) = (shared_ends.latest(), Arc::new(Notify::new()));
         let is_woken = || waiter.notified().now_or_never().is_some();
-        assert!(shared_ends.request(&initial_ends, Hlc(5), &waiter, now));
+        assert!(shared_ends.request_refresh(&initial_ends, Hlc(5), &waiter, now));
         assert_eq!(shared_ends.begin_attempt(), Hlc(5));
-        assert!(!shared_ends.request(&initial_ends, Hlc(7), &waiter, now) && !is_woken());
+        assert!(!shared_ends.request_refresh(&initial_ends, Hlc(7), &waiter, now) && !is_woken());
         shared_ends.publish(OriginEnds::unknown(STREAM, Hlc(5)), now);
         assert!(
             is_woken() && shared_ends.should_continue(),
@@ -165,11 +165,11 @@ mod tests {
         shared_ends.publish(OriginEnds::unknown(STREAM, Hlc(9)), now);
         assert!(!shared_ends.should_continue());
         assert!(
-            !shared_ends.request(&initial_ends, Hlc(8), &waiter, now) && is_woken(),
+            !shared_ends.request_refresh(&initial_ends, Hlc(8), &waiter, now) && is_woken(),
             "it has missed newer ends"
         );
         let latest = shared_ends.latest();
-        assert!(!shared_ends.request(&latest, Hlc(8), &waiter, now));
-        assert!(shared_ends.request(&latest, Hlc(8), &waiter, now + REFRESH_INTERVAL));
+        assert!(!shared_ends.request_refresh(&latest, Hlc(8), &waiter, now));
+        assert!(shared_ends.request_refresh(&latest, Hlc(8), &waiter, now + REFRESH_INTERVAL));
     }
 }

@@ -82,7 +82,7 @@ impl Peers<'_> {
 
     /// Awaits `response` while the node sends heartbeats, or until `REMOTE_RESPONSE_TIMEOUT` if it is in another
     /// region.
-    async fn while_alive<T>(
+    async fn await_while_alive<T>(
         self,
         node: NodeId,
         response: impl Future<Output = Result<T, Status>>,
@@ -122,7 +122,7 @@ impl Peers<'_> {
             max_bytes,
         };
         let mut client = self.client(node)?;
-        self.while_alive(node, async {
+        self.await_while_alive(node, async {
             let mut responses = client.read_lane(request).await?.into_inner();
             let mut batches = Vec::new();
             while let Some(response) = responses.message().await? {
@@ -155,7 +155,7 @@ impl Peers<'_> {
             v1::FindFrameRequest { call: self.call_header(node), lane: Some(lane.into()), offset: offset.0 };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.find_frame(request).await?.into_inner()) });
-        let frame = self.while_alive(node, response).await?;
+        let frame = self.await_while_alive(node, response).await?;
         Ok((frame.seq > 0).then_some((Seq(frame.seq), Hlc(frame.hlc))))
     }
 
@@ -175,7 +175,7 @@ impl Peers<'_> {
         };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_lane_index(request).await?.into_inner()) });
-        self.while_alive(node, response).await
+        self.await_while_alive(node, response).await
     }
 
     /// Reads the rows stored in the logs of `shards`.
@@ -189,14 +189,15 @@ impl Peers<'_> {
         let request = v1::ReadKeptRequest { call: self.call_header(node), shards, ..query };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_kept(request).await?.into_inner()) });
-        self.while_alive(node, response).await
+        self.await_while_alive(node, response).await
     }
 
     /// Reports this node's quota usage to `node`.
     pub async fn report_demand(self, node: NodeId, demands: Vec<v1::QuotaDemand>) -> Result<(), PeerError> {
         let request = v1::TellDemandRequest { call: self.call_header(node), demands };
         let mut client = self.client(node)?;
-        self.while_alive(node, with_timeout(async { client.tell_demand(request).await.map(drop) })).await
+        self.await_while_alive(node, with_timeout(async { client.tell_demand(request).await.map(drop) }))
+            .await
     }
 
     /// Queries `node` about a consumer group. The node may long-poll for as long as the request allows.
@@ -207,7 +208,7 @@ impl Peers<'_> {
     ) -> Result<v1::AskGroupResponse, PeerError> {
         let request = v1::AskGroupRequest { call: self.call_header(node), ..request };
         let mut client = self.client(node)?;
-        self.while_alive(node, async { Ok(client.ask_group(request).await?.into_inner()) }).await
+        self.await_while_alive(node, async { Ok(client.ask_group(request).await?.into_inner()) }).await
     }
 
     /// Returns the extents of a stream's lanes in `shards`.
@@ -226,7 +227,7 @@ impl Peers<'_> {
         };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_extents(request).await?.into_inner()) });
-        self.while_alive(node, response).await
+        self.await_while_alive(node, response).await
     }
 
     /// Returns the extents of a stream's lanes in shards that `node` leads, confirmed after the call arrives.
@@ -240,7 +241,7 @@ impl Peers<'_> {
         let request = v1::ReadLatestRequest { call: self.call_header(node), stream_id: stream.0, shards };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_latest(request).await?.into_inner()) });
-        self.while_alive(node, response).await
+        self.await_while_alive(node, response).await
     }
 
     /// Fetches an origin's lane end offsets from a node in another region. Returns `None` if it runs release 0.2.0,
@@ -270,7 +271,7 @@ impl Peers<'_> {
         };
         let mut client = self.client(node)?;
         // No timeout, because the whole range is read from disk.
-        self.while_alive(node, async { Ok(client.read_digest(request).await?.into_inner()) }).await
+        self.await_while_alive(node, async { Ok(client.read_digest(request).await?.into_inner()) }).await
     }
 
     /// Returns the digests of `ranges`, in the same order.
@@ -280,14 +281,14 @@ impl Peers<'_> {
         ranges: &[LaneRange],
         progress: &DigestProgress,
     ) -> Result<Vec<Outcome>, PeerError> {
-        let part = progress.add_part();
-        let outcomes = match self.digests_batched(node, ranges, progress, part).await {
+        let progress_part = progress.add_part();
+        let outcomes = match self.digests_batched(node, ranges, progress, progress_part).await {
             Ok(Some(outcomes)) => Ok(outcomes),
-            Ok(None) => self.digests_sequential(node, ranges, progress, part).await,
+            Ok(None) => self.digests_sequential(node, ranges, progress, progress_part).await,
             Err(error) => Err(error),
         };
         if outcomes.is_err() {
-            progress.set_progress(part, DigestTotals::default());
+            progress.set_progress(progress_part, DigestTotals::default());
         }
         outcomes
     }
@@ -311,7 +312,7 @@ impl Peers<'_> {
             ranges: ranges.iter().map(range).collect(),
         };
         let mut client = self.client(node)?;
-        self.while_alive(node, async {
+        self.await_while_alive(node, async {
             let mut responses = match client.read_digests(request).await {
                 Err(status) if status.code() == Code::Unimplemented => return Ok(None),
                 responses => responses?.into_inner(),
@@ -339,12 +340,12 @@ impl Peers<'_> {
         part: DigestPartIndex,
     ) -> Result<Vec<Outcome>, PeerError> {
         let mut outcomes = Vec::with_capacity(ranges.len());
-        let mut total = DigestTotals::default();
+        let mut digested_totals = DigestTotals::default();
         for range in ranges {
             outcomes.push(match progress.keep_alive_during(self.digest(node, *range)).await {
                 Ok(digest) => {
-                    total.events += digest.events;
-                    total.bytes += digest.bytes;
+                    digested_totals.events += digest.events;
+                    digested_totals.bytes += digest.bytes;
                     Outcome::Digest(digest)
                 }
                 Err(PeerError::Rejected(error)) if error.reason == Reason::Damaged => {
@@ -352,7 +353,7 @@ impl Peers<'_> {
                 }
                 Err(peer_error) => return Err(peer_error),
             });
-            progress.set_progress(part, total);
+            progress.set_progress(part, digested_totals);
         }
         Ok(outcomes)
     }
@@ -367,7 +368,7 @@ impl Peers<'_> {
         let request = v1::ReadAtRiskRequest { call: self.call_header(node), shards };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_at_risk(request).await?.into_inner()) });
-        self.while_alive(node, response).await
+        self.await_while_alive(node, response).await
     }
 
     /// Returns a node's status report, or `None` if it runs release 0.1.0, which lacks the call.
@@ -380,20 +381,20 @@ impl Peers<'_> {
                 response => Ok(Some(response?.into_inner())),
             }
         });
-        self.while_alive(node, response).await
+        self.await_while_alive(node, response).await
     }
 
     /// Starts watching `node` for new events of a stream. `notify` is signalled on each update.
     pub fn watch(self, node: NodeId, stream: StreamId, notify: Arc<Notify>) -> PeerWatch {
         let (requests, request_rx) = mpsc::unbounded_channel();
-        let inbox = Arc::new(Mutex::new(LaneUpdates::default()));
+        let pending_updates = Arc::new(Mutex::new(LaneUpdates::default()));
         let first_request = v1::WatchLanesRequest {
             call: self.call_header(node),
             stream_id: stream.0,
             ..v1::WatchLanesRequest::default()
         };
         let _ = requests.send(first_request);
-        let (reads, task_inbox) = (self.0.clone(), inbox.clone());
+        let (reads, task_inbox) = (self.0.clone(), pending_updates.clone());
         let task = tokio::spawn(async move {
             let result = reads.peers().receive_updates(node, request_rx, &task_inbox, &notify).await;
             if let Err(PeerError::Unreachable(reason)) = result {
@@ -402,7 +403,7 @@ impl Peers<'_> {
             task_inbox.lock().is_disconnected = true;
             notify.notify_one();
         });
-        PeerWatch { requests, inbox, task: task.abort_handle() }
+        PeerWatch { requests, inbox: pending_updates, task: task.abort_handle() }
     }
 
     /// Reads updates as they arrive: a slow subscription must not block the connection for others.
@@ -410,16 +411,16 @@ impl Peers<'_> {
         self,
         node: NodeId,
         requests: mpsc::UnboundedReceiver<v1::WatchLanesRequest>,
-        inbox: &Mutex<LaneUpdates>,
+        pending_updates: &Mutex<LaneUpdates>,
         notify: &Notify,
     ) -> Result<(), PeerError> {
         let mut client = self.client(node)?;
         let pending_call = client.watch_lanes(UnboundedReceiverStream::new(requests));
         let response = with_timeout(async { Ok(pending_call.await?.into_inner()) });
-        let mut responses = self.while_alive(node, response).await?;
-        self.while_alive(node, async {
+        let mut responses = self.await_while_alive(node, response).await?;
+        self.await_while_alive(node, async {
             while let Some(response) = responses.next().await {
-                inbox.lock().merge(&response?)?;
+                pending_updates.lock().merge(&response?)?;
                 notify.notify_one();
             }
             Ok(())
@@ -429,8 +430,8 @@ impl Peers<'_> {
 }
 
 async fn with_timeout<T>(response: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let timed_out = |_| Err(Status::unavailable("timed out waiting for a response"));
-    tokio::time::timeout(RESPONSE_TIMEOUT, response).await.unwrap_or_else(timed_out)
+    let timeout_error = |_| Err(Status::unavailable("timed out waiting for a response"));
+    tokio::time::timeout(RESPONSE_TIMEOUT, response).await.unwrap_or_else(timeout_error)
 }
 
 /// Pending updates from a watched node. Their size is bounded by the number of lanes.
@@ -487,9 +488,9 @@ impl PeerWatch {
 
     /// Takes the updates since the last call.
     pub fn take_updates(&self) -> LaneUpdates {
-        let mut inbox = self.inbox.lock();
-        let is_disconnected = inbox.is_disconnected;
-        std::mem::replace(&mut *inbox, LaneUpdates { is_disconnected, ..LaneUpdates::default() })
+        let mut pending_updates = self.inbox.lock();
+        let is_disconnected = pending_updates.is_disconnected;
+        std::mem::replace(&mut *pending_updates, LaneUpdates { is_disconnected, ..LaneUpdates::default() })
     }
 }
 

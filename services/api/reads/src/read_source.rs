@@ -18,16 +18,16 @@ pub enum ReadSource {
 
 /// Prefers this node, then the leader (which has all the data), then the current source, then any other replica.
 pub fn choose_source(
-    current: ReadSource,
-    holders: &ReadableReplicas,
-    excluded: &BTreeSet<NodeId>,
+    current_source: ReadSource,
+    replicas: &ReadableReplicas,
+    excluded_nodes: &BTreeSet<NodeId>,
 ) -> ReadSource {
-    if holders.is_locally_readable {
+    if replicas.is_locally_readable {
         return ReadSource::Local;
     }
-    let mut candidates = holders.live_peers.iter().copied().filter(|node| !excluded.contains(node));
-    let leader = holders.leader.filter(|leader| !excluded.contains(leader));
-    let current_node = match current {
+    let mut candidates = replicas.live_peers.iter().copied().filter(|node| !excluded_nodes.contains(node));
+    let leader = replicas.leader.filter(|leader| !excluded_nodes.contains(leader));
+    let current_node = match current_source {
         ReadSource::Peer(node) => candidates.clone().find(|candidates| *candidates == node),
         ReadSource::Local | ReadSource::Unavailable => None,
     };

@@ -17,17 +17,17 @@ use meridian_region::GapStatus;
 pub struct RemoteRange {
     pub region: RegionName,
     pub node: NodeId,
-    pub start: Offset,
-    pub end: Offset,
+    pub start_offset: Offset,
+    pub end_offset: Offset,
 }
 
 /// The remote ranges of each lane.
 pub type RemoteRanges = BTreeMap<Lane, Vec<RemoteRange>>;
 
-/// The events that this region should have before its first stored ones.
+/// Describes the events before a lane's first local offset that this region should have but does not.
 #[derive(Debug, Default)]
 pub struct MissingHistory {
-    /// Sorted by lane and offset.
+    /// The gaps in this region's copy of the stream, sorted by lane and offset.
     gaps: Vec<Gap>,
     /// The first offset of each lane in any other region.
     remote_starts: BTreeMap<Lane, Offset>,
@@ -37,8 +37,8 @@ pub struct MissingHistory {
 }
 
 impl MissingHistory {
-    /// Returns where a reader starts in a lane that this region has from `start`. The reader gets what other regions
-    /// have, and gap notices for the rest.
+    /// Returns the offset at which a reader starts, given the lane's first local offset `start`. Earlier events are
+    /// fetched from other regions, or reported as gaps if no region has them.
     pub fn reader_start(&self, lane: Lane, start: Offset) -> Offset {
         let remote_start = self.remote_starts.get(&lane).copied();
         let mut offset = start;
@@ -100,10 +100,11 @@ impl Reads {
         });
         let mut ranges = RemoteRanges::new();
         for (region, node, extents) in join_all(requests).await {
-            for Extent { lane, start, end, offset_at_time, .. } in extents {
-                let start = if since.is_some() { start.max(offset_at_time) } else { start };
-                if start < end {
-                    let range = RemoteRange { region: region.clone(), node, start, end };
+            for Extent { lane, start_offset, end_offset, offset_at_time, .. } in extents {
+                let start_offset =
+                    if since.is_some() { start_offset.max(offset_at_time) } else { start_offset };
+                if start_offset < end_offset {
+                    let range = RemoteRange { region: region.clone(), node, start_offset, end_offset };
                     ranges.entry(lane).or_default().push(range);
                 }
             }
@@ -120,15 +121,15 @@ impl Reads {
         };
         let retention = state.retention_policy(stream, self.host().local_origin().region);
         let since = self.retained_since(stream).max(since);
-        let remote = match retention.max_bytes_per_lane {
+        let ranges_by_lane = match retention.max_bytes_per_lane {
             // With a size limit, only this region knows how much of a lane it would retain.
             Some(_) => RemoteRanges::new(),
             None => self.remote_ranges(stream, &self.shards_of_stream(row), since).await,
         };
-        let first = |(lane, ranges): (Lane, Vec<RemoteRange>)| {
-            Some((lane, ranges.iter().map(|range| range.start).min()?))
+        let lane_start = |(lane, ranges): (Lane, Vec<RemoteRange>)| {
+            Some((lane, ranges.iter().map(|range| range.start_offset).min()?))
         };
-        let remote_starts = remote.into_iter().filter_map(first).collect();
+        let remote_starts = ranges_by_lane.into_iter().filter_map(lane_start).collect();
         MissingHistory {
             gaps,
             remote_starts,
@@ -161,7 +162,7 @@ impl Reads {
             let status = GapStatus::evaluate(&gap, &state, local_region, now);
             (gap, status)
         };
-        let gaps = self.region().gaps().all().into_iter().map(status);
+        let gaps = self.region().gaps().all_gaps().into_iter().map(status);
         gaps.filter(|(_, status)| *status != GapStatus::Obsolete).collect()
     }
 
@@ -173,8 +174,8 @@ impl Reads {
     }
 }
 
-fn trim_offset(trimmed: Option<&Cursor>, lane: Lane) -> Offset {
-    trimmed.map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition))
+fn trim_offset(trim_cursor: Option<&Cursor>, lane: Lane) -> Offset {
+    trim_cursor.map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition))
 }
 
 #[cfg(test)]
@@ -212,11 +213,11 @@ mod tests {
             (reader_start(40, 25, None), reader_start(40, 25, Some(25)), reader_start(40, 30, None)),
             (20, 25, 30)
         );
-        let mut trimmed = Cursor::start(lane.stream);
-        trimmed.set(lane.origin, lane.partition, Offset(33));
+        let mut trim_cursor = Cursor::start(lane.stream);
+        trim_cursor.set(lane.origin, lane.partition, Offset(33));
         let history = MissingHistory {
             gaps: vec![dropped_gap(30, 40)],
-            trim_cursor: Some(trimmed),
+            trim_cursor: Some(trim_cursor),
             ..MissingHistory::default()
         };
         assert_eq!(history.reader_start(lane, Offset(40)), Offset(33));

@@ -19,14 +19,18 @@ pub async fn read_in_region(
     from: Offset,
     limit_bytes: usize,
 ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
-    let unknown_origin_error =
-        || ApiError::new(Reason::NotReady, format!("cannot read lane {lane}: this node does not know the lane's origin region"));
+    let unknown_origin_error = || {
+        ApiError::new(
+            Reason::NotReady,
+            format!("cannot read lane {lane}: this node does not know the lane's origin region"),
+        )
+    };
     let shard = reads.shard_of(lane).ok_or_else(unknown_origin_error)?;
     let read_locally = |_| reads.read_local(lane, from, limit_bytes);
     let read_remotely = |node, _| async move {
-        let read = reads.peers().read_lane(node, lane, from, limit_bytes as u64).await?;
-        Ok((read, BTreeSet::new()))
+        let remote_read = reads.peers().read_lane(node, lane, from, limit_bytes as u64).await?;
+        Ok((remote_read, BTreeSet::new()))
     };
-    let read = reads.gather_all([shard], read_locally, read_remotely).await?;
-    read.into_iter().next().ok_or_else(|| reads.shard_unreachable_error(shard))
+    let remote_read = reads.gather_all([shard], read_locally, read_remotely).await?;
+    remote_read.into_iter().next().ok_or_else(|| reads.shard_unreachable_error(shard))
 }

@@ -1,4 +1,4 @@
-//! Reads the key-value rows that are stored in shards' logs, from any node of the region.
+//! Reads state rows, the key-value records in a shard's log, from any node of the region.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +19,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Selects a page of rows.
 #[derive(Clone, Debug, Default)]
-pub struct RowQuery {
+pub struct StateRowQuery {
     /// The prefix of the keys.
     pub key_prefix: Vec<u8>,
     /// If set, only rows whose key sorts after this key are returned.
@@ -28,7 +28,7 @@ pub struct RowQuery {
     pub max_rows_per_shard: usize,
 }
 
-impl RowQuery {
+impl StateRowQuery {
     fn to_request(&self) -> v1::ReadKeptRequest {
         v1::ReadKeptRequest {
             prefix: self.key_prefix.clone().into(),
@@ -46,12 +46,13 @@ impl Reads {
     pub async fn read_rows(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
-        query: &RowQuery,
+        query: &StateRowQuery,
     ) -> Result<RowsByShard, ApiError> {
-        let local = |shards| self.read_local_rows(shards, query.clone());
-        let remote = |node, shards| self.read_remote_rows(node, shards, query);
+        let query_local = |shards| self.read_local_rows(shards, query.clone());
+        let query_remote = |node, shards| self.read_remote_rows(node, shards, query);
         // Do not wait for unserved shards, because they are mostly mirrors of a region that has never connected.
-        let GatherResult { responses, .. } = self.gather(shards, Duration::ZERO, local, remote).await?;
+        let GatherResult { responses, .. } =
+            self.gather(shards, Duration::ZERO, query_local, query_remote).await?;
         Ok(responses.concat())
     }
 
@@ -60,22 +61,23 @@ impl Reads {
     pub async fn confirmed_rows(
         &self,
         mut shards: BTreeSet<ShardId>,
-        query: &RowQuery,
+        query: &StateRowQuery,
     ) -> Result<RowsByShard, ApiError> {
         let (self_id, local_origin) = (self.local_node().node, self.host().local_origin());
-        let mut by_leader: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
+        let mut shards_by_leader: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
         for &shard in shards.iter().filter(|shard| shard.origin == local_origin) {
             match self.region().route(shard) {
-                Route::Local(_) => by_leader.entry(self_id).or_default().push(shard),
-                Route::Remote(node) => by_leader.entry(node).or_default().push(shard),
+                Route::Local(_) => shards_by_leader.entry(self_id).or_default().push(shard),
+                Route::Remote(node) => shards_by_leader.entry(node).or_default().push(shard),
                 Route::NoLeader => {}
             }
         }
-        let reads = by_leader.into_iter().map(|(leader, led_shards)| async move {
-            let read = tokio::time::timeout(LEADER_TIMEOUT, self.rows_at_leader(leader, led_shards, query));
-            read.await.ok().flatten().unwrap_or_default()
+        let leader_reads = shards_by_leader.into_iter().map(|(leader, led_shards)| async move {
+            let leader_read =
+                tokio::time::timeout(LEADER_TIMEOUT, self.rows_at_leader(leader, led_shards, query));
+            leader_read.await.ok().flatten().unwrap_or_default()
         });
-        let mut rows = join_all(reads).await.concat();
+        let mut rows = join_all(leader_reads).await.concat();
         for (shard, _) in &rows {
             shards.remove(shard);
         }
@@ -83,23 +85,24 @@ impl Reads {
         Ok(rows)
     }
 
-    /// Reads a leader's rows once it has applied all that it committed. Omits the shards that it is not confirmed to lead.
+    /// Reads state rows from a leader once it has applied all committed changes. Omits the shards whose leadership a
+    /// majority does not confirm.
     async fn rows_at_leader(
         &self,
         leader: NodeId,
         mut shards: Vec<ShardId>,
-        query: &RowQuery,
+        query: &StateRowQuery,
     ) -> Option<RowsByShard> {
-        // Only the confirmation is needed, not the extents of a stream.
+        // Pass a dummy stream id, because only the leadership confirmation is needed.
         let no_stream = StreamId(0);
         if leader == self.local_node().node {
-            let (_, unconfirmed) = self.local_confirmed_extents(no_stream, &shards).await.ok()?;
-            shards.retain(|shard| !unconfirmed.contains(shard));
+            let (_, unconfirmed_shards) = self.local_confirmed_extents(no_stream, &shards).await.ok()?;
+            shards.retain(|shard| !unconfirmed_shards.contains(shard));
             self.read_local_rows(shards, query.clone()).await.ok()
         } else {
             let response = self.peers().confirmed_extents(leader, no_stream, &shards).await.ok()?;
-            let unconfirmed = unserved_shards(&response.not_here);
-            shards.retain(|shard| !unconfirmed.contains(shard));
+            let unconfirmed_shards = unserved_shards(&response.not_here);
+            shards.retain(|shard| !unconfirmed_shards.contains(shard));
             Some(self.read_remote_rows(leader, shards, query).await.ok()?.0)
         }
     }
@@ -109,20 +112,20 @@ impl Reads {
         &self,
         node: NodeId,
         shards: Vec<ShardId>,
-        query: &RowQuery,
+        query: &StateRowQuery,
     ) -> Result<(RowsByShard, BTreeSet<ShardId>), PeerError> {
         // Send one request per shard, because a message may only fit the rows of one.
-        let fetch =
+        let fetch_shard_rows =
             |shard| async move { self.peers().read_stored_rows(node, &[shard], query.to_request()).await };
-        let responses = try_join_all(shards.into_iter().map(fetch)).await?;
-        let parse = |rows: v1::KeptRows| {
+        let responses = try_join_all(shards.into_iter().map(fetch_shard_rows)).await?;
+        let parse_shard_rows = |rows: v1::KeptRows| {
             let shard = ShardId::try_from(rows.shard.as_ref()?).ok()?;
             let row = |row: v1::KeptRow| StateRow { key: row.key, value: row.value };
             Some((shard, rows.rows.into_iter().map(row).collect()))
         };
         let unserved = responses.iter().flat_map(|response| unserved_shards(&response.not_here)).collect();
         let rows: RowsByShard =
-            responses.into_iter().flat_map(|response| response.shards).filter_map(parse).collect();
+            responses.into_iter().flat_map(|response| response.shards).filter_map(parse_shard_rows).collect();
         Ok((rows, unserved))
     }
 
@@ -130,12 +133,12 @@ impl Reads {
     pub async fn read_local_rows(
         &self,
         shards: Vec<ShardId>,
-        query: RowQuery,
+        query: StateRowQuery,
     ) -> Result<RowsByShard, ApiError> {
         let reader = self.host().reader();
         run_blocking(move || {
             let read_shard = |shard: ShardId| {
-                let RowQuery { key_prefix, after_key, max_rows_per_shard } = &query;
+                let StateRowQuery { key_prefix, after_key, max_rows_per_shard } = &query;
                 Ok((shard, reader.state_rows(shard, key_prefix, after_key.as_deref(), *max_rows_per_shard)?))
             };
             shards.into_iter().map(read_shard).collect()
@@ -153,7 +156,11 @@ pub fn rows_to_wire(rows: RowsByShard) -> Vec<v1::KeptRows> {
     rows.into_iter().map(to_wire).collect()
 }
 
-pub fn query_from_wire(request: &v1::ReadKeptRequest) -> RowQuery {
+pub fn query_from_wire(request: &v1::ReadKeptRequest) -> StateRowQuery {
     let after_key = Some(request.after.to_vec()).filter(|after_key| !after_key.is_empty());
-    RowQuery { key_prefix: request.prefix.to_vec(), after_key, max_rows_per_shard: request.limit as usize }
+    StateRowQuery {
+        key_prefix: request.prefix.to_vec(),
+        after_key,
+        max_rows_per_shard: request.limit as usize,
+    }
 }

@@ -48,7 +48,7 @@ pub fn handshakes(
 mod tests {
     use std::sync::Arc;
 
-    use meridian_tls::Audience;
+    use meridian_tls::ListenerAudience;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
 
@@ -61,12 +61,12 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let incoming = accept(listener, "test", ConnectionSlots::new(2), Arc::default());
         let finished_handshakes =
-            handshakes(incoming, ServerTls::disabled(Audience::Clients)).buffer_unordered(9);
-        let mut accepted = std::pin::pin!(finished_handshakes.filter_map(std::future::ready));
-        let _idle = TcpStream::connect(address).await.unwrap();
+            handshakes(incoming, ServerTls::disabled(ListenerAudience::Clients)).buffer_unordered(9);
+        let mut accepted_connections = std::pin::pin!(finished_handshakes.filter_map(std::future::ready));
+        let _idle_client = TcpStream::connect(address).await.unwrap();
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(b"hello").await.unwrap();
-        let mut connection = accepted.next().await.unwrap();
+        let mut connection = accepted_connections.next().await.unwrap();
         assert_eq!((connection.peer_addr, connection.certificate_name), (client.local_addr().unwrap(), None));
         let mut buffer = [0; 5];
         connection.stream.read_exact(&mut buffer).await.unwrap();
@@ -75,7 +75,7 @@ mod tests {
         let mut excess_client = TcpStream::connect(address).await.unwrap();
         let excess_read = async { excess_client.read(&mut buffer).await.unwrap_or(0) };
         tokio::select! {
-            _ = accepted.next() => panic!("the connection limit should have been reached"),
+            _ = accepted_connections.next() => panic!("the connection limit should have been reached"),
             bytes = excess_read => assert_eq!(bytes, 0, "it is closed"),
         }
     }

@@ -17,8 +17,9 @@ use super::session::ProtocolSession;
 const MEMBERSHIP_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ProtocolSession {
-    /// Whether Kafka group members are stored. That waits for the feature level, because a downgrade to 0.2.0 would leave
-    /// outdated members behind. A group never raises the level itself, so running one does not prevent a downgrade.
+    /// Whether the cluster's feature level allows storing Kafka group members. Storing them earlier would leave
+    /// outdated members behind after a downgrade to 0.2.0. Groups never raise the level themselves, so they do not
+    /// prevent a downgrade.
     pub fn can_store_membership(&self) -> bool {
         self.0.groups.catalog().state().has_level(FeatureLevel::V0_3)
     }
@@ -44,7 +45,10 @@ impl ProtocolSession {
         let groups = self.0.groups.with_gateway(gateway.clone());
         let response = Box::pin(groups.call_coordinator(&id, Vec::new(), Ask::KafkaMembership(request)));
         let response = timeout(MEMBERSHIP_REQUEST_TIMEOUT, response).await.map_err(|_| {
-            ApiError::new(Reason::NotReady, format!("timed out waiting for the coordinator of group {group}: try again"))
+            ApiError::new(
+                Reason::NotReady,
+                format!("timed out waiting for the coordinator of group {group}: try again"),
+            )
         })?;
         match response? {
             Answer::KafkaMembership(membership) => Ok(membership),

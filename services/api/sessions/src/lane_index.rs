@@ -47,7 +47,7 @@ impl ProtocolSession {
         request: v1::ReadLaneIndexRequest,
     ) -> Result<v1::ReadLaneIndexResponse, ApiError> {
         let request = &request;
-        let lookup = async {
+        let index_lookup = async {
             let gateway = self.0.describe_call.authenticated_gateway()?;
             let reads = gateway.reads();
             self.0.describe_call.authorized_stream(lane.stream)?;
@@ -67,6 +67,6 @@ impl ProtocolSession {
                 .pop()
                 .ok_or_else(|| reads.shard_unreachable_error(shard))
         };
-        lookup.await.map_err(|error| self.0.describe_call.record_rejection(error))
+        index_lookup.await.map_err(|error| self.0.describe_call.record_rejection(error))
     }
 }

@@ -14,6 +14,6 @@ pub mod session;
 pub mod transactions;
 
 pub use accept::{AcceptedConnection, handshakes};
-pub use quotas::Traffic;
+pub use quotas::TrafficDirection;
 pub use read::{FetchedLane, LaneExtent, LaneFetch};
 pub use session::{ProtocolSession, ProtocolSessions};

@@ -34,8 +34,8 @@ impl ProtocolSession {
         require_regions: bool,
     ) -> Result<Offset, ApiError> {
         let deadline = Instant::now() + timeout;
-        let published = self.publish_in_order(stream, partition, batch, deadline, require_regions).await;
-        published.map_err(|error| self.0.publish_call.record_rejection(error))
+        let publish_result = self.publish_in_order(stream, partition, batch, deadline, require_regions).await;
+        publish_result.map_err(|error| self.0.publish_call.record_rejection(error))
     }
 
     async fn publish_in_order(
@@ -54,7 +54,7 @@ impl ProtocolSession {
         let publish_lock = self.0.publish_locks.lock().entry((stream, shard)).or_default().clone();
         // This is the first await and the lock is fair, so batches proceed in arrival order.
         let order_guard = publish_lock.lock().await;
-        let late_frames = &self.0.shared.late_frames;
+        let late_frames = &self.0.shared.under_replicated_frames;
         // If an earlier frame has not reached enough regions, wait for it first. Frames are mirrored in order, so each
         // retry appended behind it would only store another duplicate.
         let late_frame = require_regions.then(|| late_frames.lock().get(&shard).copied()).flatten();
@@ -70,30 +70,39 @@ impl ProtocolSession {
         // alive.
         let batch = Bytes::copy_from_slice(&batch);
         let ack_policy = AckPolicy { min_regions, deadline };
-        let memory = BatchMemory::new(permit, BytePermit::default());
-        let checked_batch =
-            gateway.check_publish(&stream_row, partition, batch, ack_policy, memory, BatchSource::Kafka)?;
+        let batch_memory = BatchMemory::new(permit, BytePermit::default());
+        let checked_batch = gateway.check_publish(
+            &stream_row,
+            partition,
+            batch,
+            ack_policy,
+            batch_memory,
+            BatchSource::Kafka,
+        )?;
         let mut queued_batch = gateway.enqueue(CheckedBatch { started_at, ..checked_batch }).await?;
         drop(order_guard);
         let result = gateway.wait_for_ack(&mut queued_batch).await?;
         let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack));
-        let published = gateway.finish_acknowledged(&queued_batch, result).await?;
+        let publish_result = gateway.finish_acknowledged(&queued_batch, result).await?;
         let first_batch_ack =
-            published.first.ok_or_else(|| ApiError::new(Reason::Internal, "the batch has no offset"))?;
+            publish_result.first.ok_or_else(|| ApiError::new(Reason::Internal, "the batch has no offset"))?;
         if require_regions && first_batch_ack.missing_regions > 0 {
             late_frames.lock().extend(frame.map(|frame| (frame.shard, frame)));
-            let outcome = format!("the batch is stored only in {}", first_batch_ack.regions.join(" and "));
-            return Err(too_few_regions_error(&stream_row, &outcome).with("offset", first_batch_ack.offset));
+            let storage_outcome =
+                format!("the batch is stored only in {}", first_batch_ack.regions.join(" and "));
+            return Err(
+                too_few_regions_error(&stream_row, &storage_outcome).with("offset", first_batch_ack.offset)
+            );
         }
         Ok(Offset(first_batch_ack.offset))
     }
 }
 
-fn too_few_regions_error(stream_row: &StreamRow, outcome: &str) -> ApiError {
+fn too_few_regions_error(stream_row: &StreamRow, storage_outcome: &str) -> ApiError {
     let (name, regions) = (&stream_row.name, stream_row.settings.min_regions);
     let message = format!(
         "stream {name} requires {regions} regions to store each batch, but too few confirmed in time; \
-         {outcome}. Check `meridian lag`, or lower --min-regions"
+         {storage_outcome}. Check `meridian lag`, or lower --min-regions"
     );
     ApiError::new(Reason::DurabilityUnavailable, message)
 }

@@ -17,14 +17,14 @@ const QUOTA_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The direction of a session's event traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Traffic {
+pub enum TrafficDirection {
     /// The client publishes.
     Ingress,
     /// The client reads.
     Egress,
 }
 
-impl Traffic {
+impl TrafficDirection {
     const fn rate_limits(self) -> &'static [LimitKind] {
         match self {
             Self::Ingress => PUBLISH_LIMITS,
@@ -48,7 +48,7 @@ impl ProtocolSession {
     }
 
     /// Returns how long the client should pause requests in this direction.
-    pub fn throttle_time(&self, traffic: Traffic) -> Duration {
+    pub fn throttle_time(&self, traffic: TrafficDirection) -> Duration {
         self.caller_quotas()
             .map_or(Duration::ZERO, |quotas| quotas.wait_time(traffic.rate_limits()).min(MAX_THROTTLE_WAIT))
     }
@@ -56,15 +56,15 @@ impl ProtocolSession {
     /// Waits until the next request in this direction may be read. A publisher waits indefinitely: its requests are
     /// pipelined, so rejecting one would reorder its events. A reader that is far over its quota gets empty responses,
     /// which keeps its connection usable.
-    pub async fn wait_for_quota(&self, traffic: Traffic) {
+    pub async fn wait_for_quota(&self, traffic: TrafficDirection) {
         let gateway = self.0.describe_call.gateway();
-        let max_wait = if traffic == Traffic::Ingress { Duration::MAX } else { MAX_THROTTLE_WAIT };
+        let max_wait = if traffic == TrafficDirection::Ingress { Duration::MAX } else { MAX_THROTTLE_WAIT };
         while let Some(tenant) = self.quota_tenant() {
             let Err(error) = gateway.wait_for_quota(tenant, traffic.rate_limits(), max_wait).await else {
                 return;
             };
             tokio::time::sleep(QUOTA_RECHECK_INTERVAL).await;
-            if traffic == Traffic::Egress || error.reason != Reason::QuotaExceeded {
+            if traffic == TrafficDirection::Egress || error.reason != Reason::QuotaExceeded {
                 return;
             }
         }

@@ -42,7 +42,7 @@ const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_TRACKED_LANES: usize = 4096;
 /// Maximum number of lanes in which a timestamp is looked up concurrently.
 const MAX_CONCURRENT_TIME_LOOKUPS: usize = 16;
-/// For how long after a skipped transaction commits its readers are still told about the commit.
+/// How long readers are notified that a skipped transaction has committed after all.
 const COMMIT_NOTICE_TTL_MS: u64 = 60 * 60 * 1000;
 
 /// A request to read from one lane.
@@ -55,7 +55,7 @@ pub struct LaneFetch {
     /// returned.
     pub max_bytes: usize,
     /// Whether to stop before the first open transaction.
-    pub only_stable: bool,
+    pub read_committed: bool,
 }
 
 /// The result of reading one lane.
@@ -122,11 +122,12 @@ impl ProtocolSession {
         let stream_errors: BTreeMap<StreamId, ApiError> = streams
             .into_iter()
             .filter_map(|stream| {
-                let row = gateway.check_readable().and_then(|()| self.0.read_call.authorized_stream(stream));
-                let admitted = row.and_then(|row| {
-                    gateway.caller_quotas(row.tenant).admit_connection(gateway.caller().connection())
+                let stream_row =
+                    gateway.check_readable().and_then(|()| self.0.read_call.authorized_stream(stream));
+                let admission_result = stream_row.and_then(|stream_row| {
+                    gateway.caller_quotas(stream_row.tenant).admit_connection(gateway.caller().connection())
                 });
-                Some((stream, admitted.err()?))
+                Some((stream, admission_result.err()?))
             })
             .collect();
         let allowed_lanes =
@@ -173,9 +174,9 @@ impl ProtocolSession {
         (start_offset, mut stable_offset, end_offset): (Offset, Offset, Offset),
         holds_memory_permit: bool,
     ) -> Result<FetchedLane, ApiError> {
-        let LaneFetch { lane, from_offset, max_bytes, only_stable } = *fetch;
+        let LaneFetch { lane, from_offset, max_bytes, read_committed } = *fetch;
         let is_blocked = stable_offset <= from_offset && stable_offset < end_offset;
-        let transaction_notices = |batches: &[LaneBatch]| match only_stable {
+        let transaction_notices = |batches: &[LaneBatch]| match read_committed {
             true => transactions_to_report(self.0.read_call.gateway(), lane, is_blocked, batches),
             false => Vec::new(),
         };
@@ -197,10 +198,10 @@ impl ProtocolSession {
         let mut gap = (from_offset < start_offset).then_some(LocalGap {
             end_offset: start_offset,
             lane_end: end_offset,
-            is_undecided: false,
+            has_unknown_outcome: false,
         });
         let start_offset = start_offset.min(from_offset);
-        let readable_end = if only_stable { stable_offset } else { end_offset };
+        let readable_end = if read_committed { stable_offset } else { end_offset };
         if max_bytes == 0 || from_offset >= readable_end {
             return Ok(empty_result(start_offset));
         }
@@ -210,17 +211,17 @@ impl ProtocolSession {
             return Ok(empty_result(start_offset));
         }
         let reader_budgets = quotas.as_ref().and_then(|quotas| quotas.reader_budgets());
-        let budget =
+        let memory_budget =
             reader_budgets.map_or(&gateway.budgets().delivery, |reader_budgets| &reader_budgets.delivery);
         let reader = LaneReader {
             reads: gateway.reads(),
             lane,
             start_offset: from_offset,
             max_bytes: max_bytes.min(MAX_READ_BYTES),
-            mode: if only_stable { ReadMode::Committed } else { ReadMode::Uncommitted },
+            read_mode: if read_committed { ReadMode::Committed } else { ReadMode::Uncommitted },
             source: if serves_lane(gateway, lane) { ReadSource::Local } else { ReadSource::Unavailable },
             remote_ranges: Some(&self.0.shared.remote_ranges),
-            budget,
+            memory_budget,
             holds_memory: holds_memory_permit,
         };
         let read = reader.read(&mut gap).await.map_err(|error| match error {
@@ -245,7 +246,7 @@ impl ProtocolSession {
             first_open_offset.map_or(stable_offset, |first| first.min(stable_offset)),
             end_after_read.max(stable_offset),
         );
-        batches.retain(|batch| !only_stable || batch.base_offset < stable_offset);
+        batches.retain(|batch| !read_committed || batch.base_offset < stable_offset);
         let is_aborted = |batch: &&LaneBatch| {
             matches!(batch.transaction_status, TransactionStatus::Aborted | TransactionStatus::Unknown)
         };
@@ -275,7 +276,7 @@ impl ProtocolSession {
         let Ok(gateway) = self.0.read_call.authenticated_gateway() else { return };
         let watched_lanes: BTreeSet<Lane> = lanes.iter().copied().collect();
         let mut resume_seqs: BTreeMap<(StreamId, ShardId), Seq> = BTreeMap::new();
-        let mut has_remote = false;
+        let mut has_remote_lanes = false;
         {
             let last_read_seqs = self.0.last_read_seqs.lock();
             for lane in &watched_lanes {
@@ -285,7 +286,7 @@ impl ProtocolSession {
                         let lowest_seq = resume_seqs.entry((lane.stream, shard)).or_insert(seq);
                         *lowest_seq = seq.min(*lowest_seq);
                     }
-                    None => has_remote = true,
+                    None => has_remote_lanes = true,
                 }
             }
         }
@@ -298,14 +299,14 @@ impl ProtocolSession {
         }
         let mut pending_watches: FuturesUnordered<_> =
             watches.into_values().map(|watch| wait_for_any_lane(watch, &watched_lanes)).collect();
-        let appended = async {
+        let wait_for_append = async {
             if pending_watches.next().await.is_none() {
                 std::future::pending::<()>().await;
             }
         };
         tokio::select! {
-            () = appended => {}
-            () = tokio::time::sleep(REMOTE_POLL_INTERVAL), if has_remote => {}
+            () = wait_for_append => {}
+            () = tokio::time::sleep(REMOTE_POLL_INTERVAL), if has_remote_lanes => {}
         }
     }
 
@@ -319,13 +320,13 @@ impl ProtocolSession {
         stream: StreamId,
         since: Option<Timestamp>,
     ) -> Result<Vec<LaneExtent>, ApiError> {
-        let lookup = async {
+        let extents_lookup = async {
             let gateway = self.0.describe_call.authenticated_gateway()?;
-            let row = self.0.describe_call.authorized_stream(stream)?;
+            let stream_row = self.0.describe_call.authorized_stream(stream)?;
             gateway.check_ready()?;
-            current_extents(gateway, &row, since).await
+            current_extents(gateway, &stream_row, since).await
         };
-        lookup.await.map_err(|error| self.0.describe_call.record_rejection(error))
+        extents_lookup.await.map_err(|error| self.0.describe_call.record_rejection(error))
     }
 }
 
@@ -359,19 +360,23 @@ fn transactions_to_report(
         notices.push((State::Stalled, Offset::ZERO));
     }
     for batch in batches.iter().filter(|batch| batch.transaction_status == TransactionStatus::Unknown) {
-        // No skipped range is recorded if the transaction's end marker was lost or the origin region was restored.
-        let skip = placement
-            .skips_of(lane)
-            .find(|skip| (skip.first_offset..skip.lane_end_offset).contains(&batch.base_offset));
-        notices.push((State::Skipped, skip.map_or(Offset::ZERO, |skip| skip.first_offset)));
+        // The skipped transaction may have no record, if its end marker was lost or the origin region was restored.
+        let skipped_transaction = placement.skips_in_lane(lane).find(|skipped_transaction| {
+            (skipped_transaction.first_offset..skipped_transaction.lane_end_offset)
+                .contains(&batch.base_offset)
+        });
+        notices.push((
+            State::Skipped,
+            skipped_transaction.map_or(Offset::ZERO, |skipped_transaction| skipped_transaction.first_offset),
+        ));
     }
     notices.dedup();
-    for skip in placement.skips_of(lane) {
-        if skip
+    for skipped_transaction in placement.skips_in_lane(lane) {
+        if skipped_transaction
             .committed_at
             .is_some_and(|committed_at| now.0.saturating_sub(committed_at.0) < COMMIT_NOTICE_TTL_MS)
         {
-            notices.push((State::Committed, skip.first_offset));
+            notices.push((State::Committed, skipped_transaction.first_offset));
         }
     }
     notices
@@ -418,20 +423,18 @@ async fn local_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Lan
 
 /// Returns the bounds of lanes on other nodes. Lanes that no reachable node serves are omitted.
 async fn remote_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, LaneBounds> {
-    let mut by_stream: BTreeMap<StreamId, Vec<Lane>> = BTreeMap::new();
-    lanes.into_iter().for_each(|lane| by_stream.entry(lane.stream).or_default().push(lane));
+    let mut lanes_by_stream: BTreeMap<StreamId, Vec<Lane>> = BTreeMap::new();
+    lanes.into_iter().for_each(|lane| lanes_by_stream.entry(lane.stream).or_default().push(lane));
     let mut bounds = BTreeMap::new();
-    for (stream, lanes) in by_stream {
+    for (stream, lanes) in lanes_by_stream {
         let shards: BTreeSet<ShardId> =
             lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane)).collect();
         match gateway.reads().reachable_extents(stream, shards, None, Duration::ZERO).await {
-            Ok(gathered) => {
-                let extents = extents_by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
-                bounds.extend(
-                    extents.into_iter().map(|(lane, extent)| {
-                        (lane, Ok((extent.start, extent.last_stable_offset, extent.end)))
-                    }),
-                );
+            Ok(gathered_extents) => {
+                let extents = extents_by_lane(gathered_extents, |lane| gateway.reads().shard_of(lane), lanes);
+                bounds.extend(extents.into_iter().map(|(lane, extent)| {
+                    (lane, Ok((extent.start_offset, extent.last_stable_offset, extent.end_offset)))
+                }));
             }
             Err(error) => bounds.extend(lanes.into_iter().map(|lane| (lane, Err(error.clone())))),
         }
@@ -441,53 +444,48 @@ async fn remote_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, La
 
 async fn current_extents(
     gateway: &Gateway,
-    row: &StreamRow,
+    stream_row: &StreamRow,
     since: Option<Timestamp>,
 ) -> Result<Vec<LaneExtent>, ApiError> {
     let (state, local_origin) = (gateway.catalog().state(), gateway.host().local_origin());
-    let partitions = || (0..row.settings.partitions).map(Partition);
+    let partitions = || (0..stream_row.settings.partitions).map(Partition);
     let lanes: Vec<Lane> = state
         .regions()
         .flat_map(|region| region.origins())
-        .flat_map(|origin| partitions().map(move |partition| Lane { stream: row.id, partition, origin }))
+        .flat_map(|origin| {
+            partitions().map(move |partition| Lane { stream: stream_row.id, partition, origin })
+        })
         .collect();
     let shards = lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane));
     let (origin_shards, mirror_shards): (BTreeSet<ShardId>, BTreeSet<ShardId>) =
         shards.partition(|shard| shard.origin == local_origin);
-    let mut origin_extents = gateway.reads().confirmed_extents(row.id, origin_shards.clone()).await?;
+    let mut origin_extents = gateway.reads().confirmed_extents(stream_row.id, origin_shards.clone()).await?;
     if since.is_some() {
-        origin_extents = gateway.reads().extents(row.id, origin_shards, since).await?;
+        origin_extents = gateway.reads().extents(stream_row.id, origin_shards, since).await?;
     }
-    let mut gathered =
-        gateway.reads().reachable_extents(row.id, mirror_shards, since, Duration::ZERO).await?;
-    gathered.responses.push(origin_extents);
-    let extents = extents_by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
-    // Detect gaps in this region's copy that lie before a reader's start position, because the reader would otherwise
-    // skip those events unnoticed.
-    let is_affected = |(lane, extent): &(Lane, Extent), missed: &Gap| {
-        missed.lane == *lane && (since.is_some() || missed.start_offset < extent.start)
+    let mut gathered_extents =
+        gateway.reads().reachable_extents(stream_row.id, mirror_shards, since, Duration::ZERO).await?;
+    gathered_extents.responses.push(origin_extents);
+    let extents = extents_by_lane(gathered_extents, |lane| gateway.reads().shard_of(lane), lanes);
+    // Check for gaps in this region's mirror before the reader's start position. The reader would otherwise skip those
+    // events without notice.
+    let is_affected_by_gap = |(lane, extent): &(Lane, Extent), missed: &Gap| {
+        missed.lane == *lane && (since.is_some() || missed.start_offset < extent.start_offset)
     };
     let has_gaps = gateway
         .reads()
-        .missed_gaps(row.id)
+        .missed_gaps(stream_row.id)
         .iter()
-        .any(|gap| extents.iter().any(|entry| is_affected(entry, gap)));
+        .any(|gap| extents.iter().any(|entry| is_affected_by_gap(entry, gap)));
     let missing_history = &if has_gaps {
-        gateway.reads().missing_history(row.id, since).await
+        gateway.reads().missing_history(stream_row.id, since).await
     } else {
         MissingHistory::default()
     };
     let resolved_extents = futures::stream::iter(extents).map(
         |(
             lane,
-            Extent {
-                start: start_offset,
-                end: end_offset,
-                offset_at_time,
-                last_stable_offset,
-                bytes: retained_bytes,
-                ..
-            },
+            Extent { start_offset, end_offset, offset_at_time, last_stable_offset, retained_bytes, .. },
         )| async move {
             let readable_start = first_readable_offset(gateway, lane, start_offset, end_offset);
             let (start_offset, offset_at_time) =
@@ -542,20 +540,20 @@ async fn seek_time_in_batch(
 /// Pairs each lane with its offset range from `gathered`. A lane with no reported range is empty if its shard
 /// responded, and is omitted otherwise.
 fn extents_by_lane(
-    gathered: GatherResult<Vec<Extent>>,
+    gathered_extents: GatherResult<Vec<Extent>>,
     shard_of: impl Fn(Lane) -> Option<ShardId>,
     lanes: Vec<Lane>,
 ) -> Vec<(Lane, Extent)> {
-    let GatherResult { responses, unreachable_shards } = gathered;
+    let GatherResult { responses, unreachable_shards } = gathered_extents;
     let extents: BTreeMap<Lane, Extent> =
         responses.into_iter().flatten().map(|extent| (extent.lane, extent)).collect();
     let has_responded =
         |lane: &Lane| shard_of(*lane).is_some_and(|shard| !unreachable_shards.contains(&shard));
     let empty_extent = |lane| Extent {
         lane,
-        start: Offset::ZERO,
-        end: Offset::ZERO,
-        bytes: 0,
+        start_offset: Offset::ZERO,
+        end_offset: Offset::ZERO,
+        retained_bytes: 0,
         offset_at_time: Offset::ZERO,
         last_stable_offset: Offset::ZERO,
     };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 use http::uri::PathAndQuery;
-use meridian_access::{PrincipalName, Proof, Resource, Signature};
+use meridian_access::{PrincipalName, Resource, ScramProof, Signature};
 use meridian_coordination::stored::GroupId;
 use meridian_groups::manager::GroupManager;
 use meridian_metadata::catalog::{Catalog, StreamRow, TenantRow};
@@ -45,7 +45,7 @@ pub struct ProtocolSessions {
 #[derive(Default)]
 pub(super) struct SharedSessionState {
     /// For each shard, the latest frame that did not reach its stream's `min_regions` in time.
-    pub late_frames: Mutex<HashMap<ShardId, FramePosition>>,
+    pub under_replicated_frames: Mutex<HashMap<ShardId, FramePosition>>,
     pub remote_ranges: RemoteRangesCache,
 }
 
@@ -90,7 +90,7 @@ impl ProtocolSessions {
     pub fn authenticate_scram(
         &self,
         peer_addr: SocketAddr,
-        proof: &Proof,
+        proof: &ScramProof,
     ) -> Result<(ProtocolSession, Signature), ApiError> {
         let (key, signature) = self.groups.gateway().log_in_with_proof(proof, peer_addr)?;
         let requires_auth = self.groups.gateway().config().auth_required;
@@ -190,11 +190,11 @@ impl AuthorizedCall {
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
     pub fn authorized_stream(&self, id: StreamId) -> Result<Arc<StreamRow>, ApiError> {
-        let not_found = || ApiError::new(Reason::StreamNotFound, format!("stream {id} was deleted"));
+        let not_found_error = || ApiError::new(Reason::StreamNotFound, format!("stream {id} was deleted"));
         let state = self.gateway.catalog().state();
-        let stream_row = state.stream(id).ok_or_else(not_found)?;
+        let stream_row = state.stream(id).ok_or_else(not_found_error)?;
         if self.gateway.principal().is_some() {
-            let tenant = state.tenant(stream_row.tenant).ok_or_else(not_found)?;
+            let tenant = state.tenant(stream_row.tenant).ok_or_else(not_found_error)?;
             self.gateway.authorize(&Resource::Stream(tenant.name.clone(), stream_row.name.clone()))?;
         }
         Ok(stream_row.clone())
@@ -248,12 +248,13 @@ impl ProtocolSession {
     pub fn streams(&self) -> Vec<Arc<StreamRow>> {
         let Some((gateway, state, tenant)) = self.tenant_context() else { return Vec::new() };
         let can_see_all_streams = gateway.can_see(&Resource::Tenant(tenant.name.clone()));
-        let rows = state.streams_of(tenant.id, None);
-        rows.filter(|stream_row| {
-            can_see_all_streams || gateway.can_see_stream(&tenant.name, &stream_row.name)
-        })
-        .cloned()
-        .collect()
+        let stream_rows = state.streams_of(tenant.id, None);
+        stream_rows
+            .filter(|stream_row| {
+                can_see_all_streams || gateway.can_see_stream(&tenant.name, &stream_row.name)
+            })
+            .cloned()
+            .collect()
     }
 
     /// Returns the stream with this name, if it is in this node's catalog and visible to the client.

@@ -59,7 +59,10 @@ impl ProtocolSession {
             Some(Ask::Add(add)) => self.authorize_add(add)?,
             Some(Ask::Commit(_) | Ask::MovingGroup(_) | Ask::List(_)) => {}
             Some(Ask::Lingering(_)) | None => {
-                return Err(ApiError::new(Reason::Internal, "the requested transaction operation is missing or is reserved for Meridian's own nodes"));
+                return Err(ApiError::new(
+                    Reason::Internal,
+                    "the requested transaction operation is missing or is reserved for Meridian's own nodes",
+                ));
             }
         }
         let principal = gateway.principal().map(ToString::to_string).unwrap_or_default();

@@ -92,11 +92,13 @@ impl ByteBudget {
     pub async fn acquire_with_timeout(&self, bytes: u64, purpose: &str) -> Result<BytePermit, ApiError> {
         let result = tokio::time::timeout(ACQUIRE_TIMEOUT, self.acquire(bytes)).await;
         result.ok().flatten().ok_or_else(|| {
-            let limit = self.capacity_bytes;
+            let limit_bytes = self.capacity_bytes;
             let message = format!(
-                "this node has reached its limit of {limit} bytes for {purpose} in flight; try again"
+                "this node has reached its limit of {limit_bytes} bytes for {purpose} in flight; try again"
             );
-            ApiError::new(Reason::Overloaded, message).with("limit_bytes", limit).retry_after(RETRY_AFTER)
+            ApiError::new(Reason::Overloaded, message)
+                .with("limit_bytes", limit_bytes)
+                .retry_after(RETRY_AFTER)
         })
     }
 }
@@ -193,8 +195,8 @@ mod tests {
         });
         tokio::task::yield_now().await;
         assert!(budget.try_acquire(5).is_none(), "nobody overtakes");
-        let timed_out = tokio::time::timeout(Duration::from_secs(1), budget.acquire(50)).await;
-        assert!(timed_out.is_err());
+        let timeout_result = tokio::time::timeout(Duration::from_secs(1), budget.acquire(50)).await;
+        assert!(timeout_result.is_err());
         drop(permit);
         let large_request = large_request.await.unwrap().unwrap();
         assert_eq!((large_request.bytes(), budget.used_bytes()), (80, 80));

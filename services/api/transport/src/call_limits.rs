@@ -93,8 +93,8 @@ impl CallKind {
     ///
     /// # Errors
     /// Fails if the message exceeds this call's size limit.
-    pub fn permit_bytes(self, bytes: u64) -> Result<u64, ApiError> {
-        let limit = match self {
+    pub fn permit_bytes(self, message_bytes: u64) -> Result<u64, ApiError> {
+        let limit_bytes = match self {
             Self::Publish | Self::PublishBatches => MAX_MESSAGE_BYTES,
             Self::Subscribe | Self::Read | Self::Cursor => MAX_SUBSCRIBE_BYTES,
             Self::DigestLanes => MAX_DIGEST_LANES_BYTES,
@@ -102,20 +102,21 @@ impl CallKind {
             Self::RateCard => MAX_RATE_CARD_BYTES,
             Self::SmallMessages | Self::SmallMessage => MAX_SMALL_MESSAGE_BYTES,
         };
-        if bytes > limit as u64 {
+        if message_bytes > limit_bytes as u64 {
             let (reason, advice) = match self {
                 Self::Publish | Self::PublishBatches => (Reason::BatchTooLarge, "send smaller batches"),
                 _ => (Reason::InvalidArgument, "valid requests for this gRPC method are always smaller"),
             };
-            let message =
-                format!("the request message is too large: {bytes} bytes, and the limit is {limit}; {advice}");
-            return Err(ApiError::new(reason, message).with("limit", limit));
+            let message = format!(
+                "the request message is too large: {message_bytes} bytes, and the limit is {limit_bytes}; {advice}"
+            );
+            return Err(ApiError::new(reason, message).with("limit", limit_bytes));
         }
         Ok(match self {
-            Self::Publish => bytes + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES,
-            Self::PublishBatches => bytes + BATCH_OVERHEAD_BYTES,
-            _ if bytes <= MAX_UNMETERED_MESSAGE_BYTES => 0,
-            _ => bytes,
+            Self::Publish => message_bytes + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES,
+            Self::PublishBatches => message_bytes + BATCH_OVERHEAD_BYTES,
+            _ if message_bytes <= MAX_UNMETERED_MESSAGE_BYTES => 0,
+            _ => message_bytes,
         })
     }
 }
@@ -126,9 +127,9 @@ mod tests {
 
     #[test]
     fn only_publishes_need_permits_for_small_messages() {
-        let publish = CallKind::from_path("/meridian.v1.EventService/Publish");
+        let publish_kind = CallKind::from_path("/meridian.v1.EventService/Publish");
         let publish_batches = CallKind::from_path("/meridian.v1.EventService/PublishBatches");
-        assert_eq!(publish.permit_bytes(10), Ok(10 + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES));
+        assert_eq!(publish_kind.permit_bytes(10), Ok(10 + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES));
         assert_eq!(publish_batches.permit_bytes(10), Ok(10 + BATCH_OVERHEAD_BYTES));
         for path in [
             "/meridian.v1.EventService/Subscribe",
@@ -137,10 +138,10 @@ mod tests {
             "/grpc.health.v1.Health/Check",
             "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         ] {
-            let call = CallKind::from_path(path);
-            assert_eq!(call.permit_bytes(MAX_SMALL_MESSAGE_BYTES as u64), Ok(0), "{path}");
+            let call_kind = CallKind::from_path(path);
+            assert_eq!(call_kind.permit_bytes(MAX_SMALL_MESSAGE_BYTES as u64), Ok(0), "{path}");
             assert_eq!(
-                call.permit_bytes(MAX_MESSAGE_BYTES as u64).unwrap_err().reason,
+                call_kind.permit_bytes(MAX_MESSAGE_BYTES as u64).unwrap_err().reason,
                 Reason::InvalidArgument,
                 "{path}"
             );
@@ -154,20 +155,21 @@ mod tests {
         }
         // A cursor of many partitions is larger than other small messages.
         let group_methods =
-            ["Heartbeat", "Commit", "CreateGroup", "ResetGroup"].map(|call| ("GroupService", call));
+            ["Heartbeat", "Commit", "CreateGroup", "ResetGroup"].map(|call_kind| ("GroupService", call_kind));
         for (service, method) in
             group_methods.into_iter().chain([("QueueService", "PutQueue"), ("QueueService", "Settle")])
         {
-            let call = CallKind::from_path(&format!("/meridian.v1.{service}/{method}"));
+            let call_kind = CallKind::from_path(&format!("/meridian.v1.{service}/{method}"));
             assert!(
-                call.has_one_message() && call.permit_bytes(MAX_SMALL_MESSAGE_BYTES as u64 + 1).is_ok(),
+                call_kind.has_one_message()
+                    && call_kind.permit_bytes(MAX_SMALL_MESSAGE_BYTES as u64 + 1).is_ok(),
                 "{method}"
             );
         }
         for method in ["PutOrganisation", "PutRateCard"] {
-            let call = CallKind::from_path(&format!("/meridian.v1.BillingService/{method}"));
+            let call_kind = CallKind::from_path(&format!("/meridian.v1.BillingService/{method}"));
             assert!(
-                call.has_one_message() && call.permit_bytes(MAX_CARD_BYTES as u64 + 300).is_ok(),
+                call_kind.has_one_message() && call_kind.permit_bytes(MAX_CARD_BYTES as u64 + 300).is_ok(),
                 "{method}"
             );
         }

@@ -63,8 +63,8 @@ struct ConnectionState {
 
 impl Connection {
     /// Creates a handle for a connection that another listener accepted, such as the Kafka listener.
-    pub fn from_address(remote: SocketAddr) -> Self {
-        Self(Arc::new(ConnectionState { remote_address: Some(remote), ..ConnectionState::default() }))
+    pub fn from_address(remote_address: SocketAddr) -> Self {
+        Self(Arc::new(ConnectionState { remote_address: Some(remote_address), ..ConnectionState::default() }))
     }
 
     /// Returns whether the connection uses TLS. Only such connections have a maximum age.
@@ -123,12 +123,12 @@ impl Connection {
 
     /// Returns the error for every call on this connection, if it is over the limit.
     pub(crate) fn rejection(&self) -> Option<ApiError> {
-        let limit = self.0.exceeded_limit?;
+        let connection_limit = self.0.exceeded_limit?;
         let message = format!(
-            "this node has reached its limit of {limit} open connections (`limits.connections`); close \
+            "this node has reached its limit of {connection_limit} open connections (`limits.connections`); close \
              some connections, try again, or use another node"
         );
-        let error = ApiError::new(Reason::Overloaded, message).with("limit", limit);
+        let error = ApiError::new(Reason::Overloaded, message).with("limit", connection_limit);
         Some(error.with("setting", "limits.connections").retry_after(REJECTION_GRACE_PERIOD))
     }
 }
@@ -179,18 +179,18 @@ pub fn accept(
 ) -> impl Stream<Item = io::Result<NewConnection>> + Send + 'static {
     let ConnectionSlots { max_connections, semaphore: slots } = slots;
     let rejected_slots = Arc::new(Semaphore::new(MAX_REJECTED_CONNECTIONS));
-    let mut congestion = CongestionTracker::new(max_connections);
+    let mut limit_tracker = ConnectionLimitTracker::new(max_connections);
     accept_with_retry(listener, name).filter_map(move |accepted| {
-        let admit = |stream| {
+        let admit_connection = |stream| {
             let free_slots = slots.available_permits();
             if let Ok(slot) = slots.clone().try_acquire_owned() {
-                if let Some(rejected) = congestion.on_admitted(free_slots) {
+                if let Some(rejected) = limit_tracker.on_admitted(free_slots) {
                     tracing::info!(max_connections, rejected, "accepting new connections again");
                 }
                 return Some(NewConnection { stream, slot, exceeded_limit: None });
             }
             metrics.refused_connections.inc();
-            if congestion.on_rejected() {
+            if limit_tracker.on_rejected() {
                 tracing::warn!(
                     max_connections,
                     "reached `limits.connections`: new connections are rejected until others close"
@@ -199,19 +199,19 @@ pub fn accept(
             let slot = rejected_slots.clone().try_acquire_owned().ok()?;
             Some(NewConnection { stream, slot, exceeded_limit: Some(max_connections) })
         };
-        std::future::ready(accepted.map(admit).transpose())
+        std::future::ready(accepted.map(admit_connection).transpose())
     })
 }
 
 /// Tracks whether the connection limit is reached, so that it is logged once instead of per connection.
 #[derive(Debug)]
-struct CongestionTracker {
+struct ConnectionLimitTracker {
     max_connections: usize,
     /// Connections rejected since the limit was reached. `None` while below the limit.
     rejected_count: Option<u64>,
 }
 
-impl CongestionTracker {
+impl ConnectionLimitTracker {
     fn new(max_connections: usize) -> Self {
         Self { max_connections, rejected_count: None }
     }
@@ -222,8 +222,8 @@ impl CongestionTracker {
         self.rejected_count == Some(1)
     }
 
-    /// Records that a connection was accepted with `free_slots` available. Once over a tenth of the slots is free, ends
-    /// the congestion and returns its number of rejections. The margin prevents repeated logging near the limit.
+    /// Records an accepted connection. Once more than a tenth of the slots are free again, returns how many connections
+    /// were rejected since the limit was reached. The margin prevents repeated logging near the limit.
     fn on_admitted(&mut self, free_slots: usize) -> Option<u64> {
         if free_slots > self.max_connections / 10 { self.rejected_count.take() } else { None }
     }
@@ -371,11 +371,11 @@ impl AsyncWrite for ClientStream {
         }
         let linger_timer =
             this.linger_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSE_LINGER)));
-        let mut discard = [0; 4096];
+        let mut discard_buffer = [0; 4096];
         while linger_timer.as_mut().poll(context).is_pending() {
-            let mut discard = ReadBuf::new(&mut discard);
-            let read = ready!(Pin::new(&mut this.stream).poll_read(context, &mut discard));
-            if read.is_err() || discard.filled().is_empty() {
+            let mut discard_buffer = ReadBuf::new(&mut discard_buffer);
+            let read_result = ready!(Pin::new(&mut this.stream).poll_read(context, &mut discard_buffer));
+            if read_result.is_err() || discard_buffer.filled().is_empty() {
                 break;
             }
         }
@@ -385,7 +385,7 @@ impl AsyncWrite for ClientStream {
 
 #[cfg(test)]
 mod tests {
-    use meridian_tls::Audience;
+    use meridian_tls::ListenerAudience;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
@@ -400,7 +400,7 @@ mod tests {
         let server_side = connections.next().await.unwrap().unwrap();
         client.write_all(&[7; 64 * 1024]).await.unwrap();
         let mut server_side =
-            server_side.negotiate_tls(&ServerTls::disabled(Audience::Clients)).await.unwrap();
+            server_side.negotiate_tls(&ServerTls::disabled(ListenerAudience::Clients)).await.unwrap();
         server_side.write_all(b"the last word").await.unwrap();
         server_side.shutdown().await.unwrap();
         drop(server_side);
@@ -410,19 +410,19 @@ mod tests {
     }
 
     #[test]
-    fn logs_limit_once_per_congestion() {
-        let mut congestion = CongestionTracker::new(100);
-        assert_eq!(congestion.on_admitted(100), None, "there was room all the time");
-        assert!(congestion.on_rejected());
+    fn logs_connection_limit_once_per_overload() {
+        let mut limit_tracker = ConnectionLimitTracker::new(100);
+        assert_eq!(limit_tracker.on_admitted(100), None, "there was room all the time");
+        assert!(limit_tracker.on_rejected());
         for _ in 0..5 {
-            assert!(!congestion.on_rejected());
-            assert_eq!(congestion.on_admitted(1), None, "one went, and one came");
+            assert!(!limit_tracker.on_rejected());
+            assert_eq!(limit_tracker.on_admitted(1), None, "one went, and one came");
         }
-        assert_eq!(congestion.on_admitted(11), Some(6));
-        assert!(congestion.on_rejected(), "that is news again");
+        assert_eq!(limit_tracker.on_admitted(11), Some(6));
+        assert!(limit_tracker.on_rejected(), "that is news again");
         // The end of congestion is also reported with a limit of one connection.
-        let mut congestion = CongestionTracker::new(1);
-        assert!(congestion.on_rejected());
-        assert_eq!(congestion.on_admitted(1), Some(1));
+        let mut limit_tracker = ConnectionLimitTracker::new(1);
+        assert!(limit_tracker.on_rejected());
+        assert_eq!(limit_tracker.on_admitted(1), Some(1));
     }
 }

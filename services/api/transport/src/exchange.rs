@@ -87,9 +87,9 @@ pub(crate) async fn serve_request<S>(
 ) where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
-    let reset = ResetHandle::default();
+    let reset_handle = ResetHandle::default();
     let (unsent_tx, all_sent) = oneshot::channel();
-    request.extensions_mut().insert(reset.clone());
+    request.extensions_mut().insert(reset_handle.clone());
     request.extensions_mut().insert(UnsentResponseGuard(Arc::new(unsent_tx)));
     let response = async {
         let Ok(()) = poll_fn(|context| service.poll_ready(context)).await;
@@ -101,28 +101,28 @@ pub(crate) async fn serve_request<S>(
         _ = poll_fn(|context| respond.poll_reset(context)) => return,
     };
     let (parts, body) = response.into_parts();
-    let is_complete = body.is_end_stream();
-    let Ok(mut send_stream) = respond.send_response(http::Response::from_parts(parts, ()), is_complete)
+    let is_body_complete = body.is_end_stream();
+    let Ok(mut send_stream) = respond.send_response(http::Response::from_parts(parts, ()), is_body_complete)
     else {
         return;
     };
-    if is_complete {
+    if is_body_complete {
         return;
     }
     let send_response = async {
-        send_body(&mut send_stream, body, &reset).await?;
+        send_body(&mut send_stream, body, &reset_handle).await?;
         // Wait until HTTP/2 has sent everything, and reset the call on timeout. Otherwise a client that is blocked on
         // sending and does not read would never see the stream end.
         tokio::select! {
             biased;
             _ = all_sent => Ok(()),
-            () = reset.drain_timed_out() => Err(SLOW_CLIENT_RESET_CODE),
+            () = reset_handle.drain_timed_out() => Err(SLOW_CLIENT_RESET_CODE),
         }
     };
     let reset_reason = tokio::select! {
         biased;
         send_response = send_response => send_response.err(),
-        () = reset.0.reset_now.notified() => Some(SLOW_CLIENT_RESET_CODE),
+        () = reset_handle.0.reset_now.notified() => Some(SLOW_CLIENT_RESET_CODE),
     };
     if let Some(reason) = reset_reason {
         send_stream.send_reset(reason);
@@ -136,7 +136,7 @@ pub(crate) async fn serve_request<S>(
 async fn send_body(
     send_stream: &mut SendStream<Bytes>,
     mut body: Body,
-    reset: &ResetHandle,
+    reset_handle: &ResetHandle,
 ) -> Result<(), Reason> {
     loop {
         let next_frame = poll_fn(|context| match send_stream.poll_reset(context) {
@@ -153,13 +153,14 @@ async fn send_body(
             Some(Some(Err(_))) => return Err(Reason::INTERNAL_ERROR),
             Some(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) => {
-                    let is_last = body.is_end_stream();
-                    let is_open = tokio::select! {
+                    let is_last_frame = body.is_end_stream();
+                    let is_stream_open = tokio::select! {
                         biased;
-                        is_open = wait_for_send_capacity(send_stream, &data) => is_open,
-                        () = reset.drain_timed_out() => return Err(SLOW_CLIENT_RESET_CODE),
+                        is_stream_open = wait_for_send_capacity(send_stream, &data) => is_stream_open,
+                        () = reset_handle.drain_timed_out() => return Err(SLOW_CLIENT_RESET_CODE),
                     };
-                    if !is_open || send_stream.send_data(data, is_last).is_err() || is_last {
+                    if !is_stream_open || send_stream.send_data(data, is_last_frame).is_err() || is_last_frame
+                    {
                         return Ok(());
                     }
                 }

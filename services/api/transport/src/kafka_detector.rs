@@ -51,7 +51,7 @@ mod tests {
     use std::sync::Arc;
 
     use futures::StreamExt as _;
-    use meridian_tls::{Audience, ServerTls};
+    use meridian_tls::{ListenerAudience, ServerTls};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
 
@@ -64,7 +64,8 @@ mod tests {
         client.write_all(bytes).await.unwrap();
         let mut incoming = std::pin::pin!(accept(listener, "test", ConnectionSlots::new(1), Arc::default()));
         let new_connection = incoming.next().await.unwrap().unwrap();
-        let mut stream = new_connection.negotiate_tls(&ServerTls::disabled(Audience::Clients)).await.unwrap();
+        let mut stream =
+            new_connection.negotiate_tls(&ServerTls::disabled(ListenerAudience::Clients)).await.unwrap();
         stream.read_u16().await.unwrap();
         stream.connection().clone()
     }

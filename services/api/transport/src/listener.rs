@@ -32,8 +32,9 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection with no calls for this long is closed gracefully. The client reconnects for its next call.
 const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_HEADER_BYTES: u32 = 16 * 1024;
-/// h2's allowance for small DATA frames. Each queued frame is charged the bytes by which it is under 256, and h2 closes
-/// the connection above this total. The value is several times what can arrive between two drains of the queue.
+/// Limit on h2's overhead for queued small DATA frames. A frame costs 256 bytes minus its size, and h2 closes the
+/// connection above this total. The limit is several times the cost that can accumulate before the queue is next
+/// drained.
 const DATA_FRAME_BUDGET_BYTES: usize = 512 * 1024;
 
 /// HTTP/2 flow control and connection lifetime settings for clients.
@@ -103,20 +104,21 @@ async fn serve_connection<S>(
     };
     let Some(stream) = stream else { return };
     let connection = stream.connection().clone();
-    let mut http = h2::server::Builder::new();
-    http.initial_window_size(limits.flow_window_bytes / 2)
+    let mut h2_builder = h2::server::Builder::new();
+    h2_builder
+        .initial_window_size(limits.flow_window_bytes / 2)
         .initial_connection_window_size(limits.flow_window_bytes)
         .max_frame_size(limits.max_frame_bytes)
         .max_concurrent_streams(limits.max_requests)
         .max_header_list_size(MAX_HEADER_BYTES)
         .data_frame_budget(DATA_FRAME_BUDGET_BYTES);
     let handshake = tokio::select! {
-        handshake = http.handshake::<_, Bytes>(stream) => handshake,
+        handshake = h2_builder.handshake::<_, Bytes>(stream) => handshake,
         () = tokio::time::sleep(PREFACE_TIMEOUT) => return tracing::debug!("a client sent no HTTP/2 preface in time"),
         () = shutdown.cancelled() => return,
     };
-    let mut http = match handshake {
-        Ok(http) => http,
+    let mut h2_builder = match handshake {
+        Ok(h2_builder) => h2_builder,
         Err(error) => {
             if let Some(advice) = kafka_detector.warning_for(&connection) {
                 tracing::warn!("{advice}");
@@ -124,17 +126,17 @@ async fn serve_connection<S>(
             return tracing::debug!(%error, "the HTTP/2 handshake with a client failed");
         }
     };
-    let Some(pings) = http.ping_pong() else { return };
-    let no_more_calls = shutdown.child_token();
-    let unresponsive = wait_until_unresponsive(pings, &connection);
-    let max_age_enforcer = enforce_max_age(&connection, limits.max_connection_age, &no_more_calls);
-    tokio::pin!(unresponsive, max_age_enforcer);
+    let Some(pings) = h2_builder.ping_pong() else { return };
+    let stop_accepting_calls = shutdown.child_token();
+    let unresponsive_watch = wait_until_unresponsive(pings, &connection);
+    let max_age_enforcer = enforce_max_age(&connection, limits.max_connection_age, &stop_accepting_calls);
+    tokio::pin!(unresponsive_watch, max_age_enforcer);
     let mut idle_checks = tokio::time::interval(IDLE_CONNECTION_TIMEOUT);
     // `was_used` starts as true, because the first idle check fires immediately.
     let (mut is_closing, mut was_used) = (false, true);
     loop {
         tokio::select! {
-            request = http.accept() => match request {
+            request = h2_builder.accept() => match request {
                 Some(Ok((request, respond))) => {
                     was_used = true;
                     let mut request = request.map(|body| Body::new(connection.receive_buffers().register_request(body)));
@@ -144,17 +146,17 @@ async fn serve_connection<S>(
                 Some(Err(error)) => return tracing::debug!(%error, "a connection was lost"),
                 None => return,
             },
-            () = &mut unresponsive => return tracing::debug!("a client stopped responding"),
+            () = &mut unresponsive_watch => return tracing::debug!("a client stopped responding"),
             _ = idle_checks.tick() => {
                 if !was_used {
-                    no_more_calls.cancel();
+                    stop_accepting_calls.cancel();
                 }
-                was_used = http.has_streams();
+                was_used = h2_builder.has_streams();
             }
             never = &mut max_age_enforcer => match never {},
-            () = no_more_calls.cancelled(), if !is_closing => {
+            () = stop_accepting_calls.cancelled(), if !is_closing => {
                 is_closing = true;
-                http.graceful_shutdown();
+                h2_builder.graceful_shutdown();
             }
         }
     }
@@ -165,12 +167,12 @@ async fn serve_connection<S>(
 async fn enforce_max_age(
     connection: &Connection,
     max_age: Duration,
-    no_more_calls: &CancellationToken,
+    stop_accepting_calls: &CancellationToken,
 ) -> Infallible {
     if connection.is_encrypted() {
         // Add jitter, so that clients that connected together do not all reconnect together.
         tokio::time::sleep(max_age.mul_f64(rand::random_range(0.9..1.0))).await;
-        no_more_calls.cancel();
+        stop_accepting_calls.cancel();
         tokio::time::sleep((max_age / 10).min(MAX_AGE_GRACE)).await;
         connection.end_streams();
     }

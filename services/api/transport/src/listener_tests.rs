@@ -8,7 +8,9 @@ use h2::Reason;
 use h2::client::SendRequest;
 use http::{HeaderValue, Request, Response};
 use http_body::Body as _;
-use meridian_tls::{Audience, Authority, ClientTls, ServerIdentity, Subject, TlsFiles, Validity};
+use meridian_tls::{
+    CertificateAuthority, CertificateSubject, ClientTls, ListenerAudience, ServerIdentity, TlsFiles, Validity,
+};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -67,7 +69,8 @@ impl ListenerFixture {
         F: Fn(Request<Body>) -> A + Clone + Send + 'static,
         A: Future<Output = Response<Body>> + Send + 'static,
     {
-        Self::start_with_tls(ServerTls::disabled(Audience::Clients), async |stream| stream, handler).await
+        Self::start_with_tls(ServerTls::disabled(ListenerAudience::Clients), async |stream| stream, handler)
+            .await
     }
 
     /// Starts a listener with `tls` and connects a client, running `connect` before the HTTP/2 handshake.
@@ -90,9 +93,9 @@ impl ListenerFixture {
         // A connection that sends nothing must not block others.
         let _idle_client = TcpStream::connect(address).await.unwrap();
         let stream = connect(TcpStream::connect(address).await.unwrap()).await;
-        let mut http = h2::client::Builder::new();
-        http.initial_connection_window_size(1 << 20);
-        let (client, connection) = http.handshake(stream).await.unwrap();
+        let mut h2_builder = h2::client::Builder::new();
+        h2_builder.initial_connection_window_size(1 << 20);
+        let (client, connection) = h2_builder.handshake(stream).await.unwrap();
         tokio::spawn(connection);
         Self { client, shutdown, server }
     }
@@ -141,7 +144,7 @@ async fn many_queued_tiny_messages_do_not_close_connection() {
     .await;
     let (response, mut outgoing) = fixture.client.send_request(request("/"), false).unwrap();
     let messages_per_window = HTTP_LIMITS.flow_window_bytes as usize / 2 / CREDIT_MESSAGE.len();
-    let mut send = async |count| {
+    let mut send_messages = async |count| {
         for _ in 0..count {
             outgoing.reserve_capacity(CREDIT_MESSAGE.len());
             while outgoing.capacity() < CREDIT_MESSAGE.len() {
@@ -150,12 +153,14 @@ async fn many_queued_tiny_messages_do_not_close_connection() {
             outgoing.send_data(CREDIT_MESSAGE, false).unwrap();
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, send(messages_per_window))
+    tokio::time::timeout(TEST_TIMEOUT, send_messages(messages_per_window))
         .await
         .expect("timed out filling the window");
     assert_eq!(fixture.request("/other").await.status(), 200);
     release.send(true).unwrap();
-    tokio::time::timeout(TEST_TIMEOUT, send(messages_per_window)).await.expect("the window did not reopen");
+    tokio::time::timeout(TEST_TIMEOUT, send_messages(messages_per_window))
+        .await
+        .expect("the window did not reopen");
     outgoing.send_data(Bytes::new(), true).unwrap();
     let response = tokio::time::timeout(TEST_TIMEOUT, response)
         .await
@@ -214,10 +219,10 @@ async fn reset_frees_unread_response_and_spares_other_calls() {
     })
     .await;
     let mut response = fixture.request("/").await.into_body();
-    let reset = resets.recv().await.unwrap();
+    let reset_handle = resets.recv().await.unwrap();
     assert_eq!(fixture.request("/other").await.status(), 200);
     assert!(all_dropped.try_recv().is_err_and(|error| error == mpsc::error::TryRecvError::Empty), "held");
-    reset.reset_now();
+    reset_handle.reset_now();
     assert_eq!(
         tokio::time::timeout(TEST_TIMEOUT, all_dropped.recv()).await,
         Ok(None),
@@ -257,35 +262,36 @@ impl http_body::Body for SizedChunksBody {
 #[tokio::test]
 async fn resets_finished_stream_that_client_does_not_read() {
     const CHUNK_BYTES: usize = 40_000;
-    // With four chunks, the data that the client does not read waits in the response queue. With two, it waits in
-    // HTTP/2's buffer together with the trailers.
+    // With four chunks, the unread data waits in the response queue. With two chunks, it waits in HTTP/2's buffer
+    // together with the trailers.
     for chunk_count in [4, 2] {
         let slots = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
         let observed_slots = slots.clone();
         let mut fixture = ListenerFixture::start(move |request| {
             let slot = slots.clone().try_acquire_owned().unwrap();
-            let unsent = request.extensions().get::<UnsentResponseGuard>().cloned();
-            let reset = request.extensions().get::<ResetHandle>().cloned();
+            let unsent_guard = request.extensions().get::<UnsentResponseGuard>().cloned();
+            let reset_handle = request.extensions().get::<ResetHandle>().cloned();
             async move {
                 let (outgoing, response_rx, end) =
-                    response_stream::<usize>(chunk_count, reset, Duration::from_millis(50));
+                    response_stream::<usize>(chunk_count, reset_handle, Duration::from_millis(50));
                 for _ in 0..chunk_count {
                     outgoing.sender.send(CHUNK_BYTES).await.unwrap();
                 }
                 outgoing.end_with_status(tonic::Status::resource_exhausted("no room for the next request"));
                 let body = Body::new(SizedChunksBody(chain_status(response_rx, end).boxed()));
-                Response::new(Body::new(ResponseBody::new(body, None, None, (slot, unsent))))
+                Response::new(Body::new(ResponseBody::new(body, None, None, (slot, unsent_guard))))
             }
         })
         .await;
         let (response, mut outgoing) = fixture.client.send_request(request("/"), false).unwrap();
-        let _unread = tokio::time::timeout(TEST_TIMEOUT, response)
+        let _unread_response = tokio::time::timeout(TEST_TIMEOUT, response)
             .await
             .expect("timed out waiting for the response")
             .unwrap();
-        let reset = tokio::time::timeout(TEST_TIMEOUT, poll_fn(|context| outgoing.poll_reset(context))).await;
+        let reset_handle =
+            tokio::time::timeout(TEST_TIMEOUT, poll_fn(|context| outgoing.poll_reset(context))).await;
         assert_eq!(
-            reset.expect("timed out waiting for the reset").unwrap(),
+            reset_handle.expect("timed out waiting for the reset").unwrap(),
             Reason::ENHANCE_YOUR_CALM,
             "{chunk_count}"
         );
@@ -318,12 +324,16 @@ async fn shutdown_completes_in_flight_requests() {
 
 /// Creates a server TLS configuration and a client configuration that trusts it.
 fn create_tls_configs(dir: &std::path::Path) -> (ServerTls, ClientTls) {
-    let authority = Authority::new("test", Validity::lasting(TEST_TIMEOUT)).unwrap();
+    let authority = CertificateAuthority::new("test", Validity::lasting(TEST_TIMEOUT)).unwrap();
     let ca_files = TlsFiles { key: None, ..authority.certificate_and_key().write(dir, "ca").unwrap() };
-    let server = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), Validity::lasting(TEST_TIMEOUT));
-    let files = server.unwrap().write(dir, "server").unwrap();
+    let server = authority
+        .issue(&CertificateSubject::Server(vec!["127.0.0.1".into()]), Validity::lasting(TEST_TIMEOUT));
+    let server_files = server.unwrap().write(dir, "server").unwrap();
     let client_files = TlsFiles { ca: ca_files.certificate, ..TlsFiles::default() };
-    (ServerTls::read(Audience::Clients, files, false).unwrap(), ClientTls::read(client_files).unwrap())
+    (
+        ServerTls::read(ListenerAudience::Clients, server_files, false).unwrap(),
+        ClientTls::read(client_files).unwrap(),
+    )
 }
 
 #[tokio::test]
@@ -377,14 +387,14 @@ async fn detects_client_that_ignores_pings() {
         });
         let mut server = h2::server::handshake(server_io).await.unwrap();
         let pings = server.ping_pong().unwrap();
-        let serving = tokio::spawn(async move { while server.accept().await.is_some() {} });
+        let server_task = tokio::spawn(async move { while server.accept().await.is_some() {} });
         let result = tokio::time::timeout(
             Duration::from_secs(3600),
             wait_until_unresponsive(pings, &Connection::default()),
         )
         .await;
         assert_eq!(result.is_err(), responds);
-        serving.abort();
+        server_task.abort();
         client.abort();
     }
 }
@@ -394,8 +404,10 @@ async fn incomplete_preface_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let incoming = accept(listener, "client", ConnectionSlots::new(1), Default::default());
-    let (tls, service) =
-        (ServerTls::disabled(Audience::Clients), FnService(|_: Request<Body>| async { empty_response() }));
+    let (tls, service) = (
+        ServerTls::disabled(ListenerAudience::Clients),
+        FnService(|_: Request<Body>| async { empty_response() }),
+    );
     tokio::spawn(serve(incoming, tls, service, HTTP_LIMITS, None, CancellationToken::new()));
     client.write_all(b"PRI ").await.unwrap();
     // Wait until the server has sent its SETTINGS frame and read the partial preface.

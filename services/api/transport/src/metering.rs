@@ -23,17 +23,17 @@ use crate::response_body::ResponseBody;
 
 /// Parses the `grpc-timeout` header, which is up to eight digits and a unit.
 pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get("grpc-timeout")?.to_str().ok()?;
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let header_value = headers.get("grpc-timeout")?.to_str().ok()?;
+    let (digits, unit) = header_value.split_at_checked(header_value.len().checked_sub(1)?)?;
     let is_number = (1..=8).contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_digit());
-    let number: u64 = digits.parse().ok().filter(|_| is_number)?;
+    let timeout_value: u64 = digits.parse().ok().filter(|_| is_number)?;
     Some(match unit {
-        "H" => Duration::from_secs(number * 3600),
-        "M" => Duration::from_secs(number * 60),
-        "S" => Duration::from_secs(number),
-        "m" => Duration::from_millis(number),
-        "u" => Duration::from_micros(number),
-        "n" => Duration::from_nanos(number),
+        "H" => Duration::from_secs(timeout_value * 3600),
+        "M" => Duration::from_secs(timeout_value * 60),
+        "S" => Duration::from_secs(timeout_value),
+        "m" => Duration::from_millis(timeout_value),
+        "u" => Duration::from_micros(timeout_value),
+        "n" => Duration::from_nanos(timeout_value),
         _ => return None,
     })
 }
@@ -71,12 +71,12 @@ impl MeteringLayer {
     /// OVERLOADED if all slots are in use.
     fn acquire_slot(&self) -> Result<OwnedSemaphorePermit, ApiError> {
         self.request_slots.clone().try_acquire_owned().map_err(|_| {
-            let limit = self.max_open_requests;
+            let max_open_requests = self.max_open_requests;
             ApiError::new(
                 Reason::Overloaded,
-                format!("this node has reached its limit of {limit} open requests; try again"),
+                format!("this node has reached its limit of {max_open_requests} open requests; try again"),
             )
-            .with("limit", limit)
+            .with("limit", max_open_requests)
             .retry_after(RETRY_AFTER)
         })
     }
@@ -116,8 +116,8 @@ where
         let rejection = (!request.uri().path().starts_with("/grpc.health."))
             .then(|| request.extensions().get::<Connection>()?.rejection())
             .flatten();
-        let slot = match rejection.map_or_else(|| self.limits.acquire_slot(), Err) {
-            Ok(slot) => slot,
+        let request_slot = match rejection.map_or_else(|| self.limits.acquire_slot(), Err) {
+            Ok(request_slot) => request_slot,
             Err(error) => {
                 self.limits.metrics.count_rejection(&error);
                 let rejection = Status::from(error).into_http();
@@ -154,8 +154,9 @@ where
             let (messages, memory) = (extensions.remove(), extensions.remove());
             // The response body owns the request slot, so that it is released only when HTTP/2 has sent the whole
             // response.
-            Ok(response
-                .map(|body| TonicBody::new(ResponseBody::new(body, messages, memory, (slot, unsent_guard)))))
+            Ok(response.map(|body| {
+                TonicBody::new(ResponseBody::new(body, messages, memory, (request_slot, unsent_guard)))
+            }))
         })
     }
 }
@@ -166,7 +167,7 @@ mod tests {
 
     #[test]
     fn parses_grpc_timeout_header() {
-        let parse = |text: &str| {
+        let parse_timeout = |text: &str| {
             grpc_timeout(&HeaderMap::from_iter([("grpc-timeout".parse().unwrap(), text.parse().unwrap())]))
         };
         for (text, expected) in [
@@ -177,10 +178,10 @@ mod tests {
             ("50u", Duration::from_micros(50)),
             ("0n", Duration::ZERO),
         ] {
-            assert_eq!(parse(text), Some(expected), "{text}");
+            assert_eq!(parse_timeout(text), Some(expected), "{text}");
         }
         for text in ["", "S", "5", "5s", "-5S", "+5S", "123456789S", "5 S", "5é"] {
-            assert_eq!(parse(text), None, "{text}");
+            assert_eq!(parse_timeout(text), None, "{text}");
         }
         assert_eq!(grpc_timeout(&HeaderMap::new()), None);
     }

@@ -31,11 +31,11 @@ struct ByteQueue {
 impl ByteQueue {
     fn push(&mut self, chunk: Bytes) {
         self.total_bytes += chunk.len();
-        let is_small = chunk.len() <= MAX_SMALL_FRAME_BYTES;
-        if !is_small || self.coalesced_tail.len() + chunk.len() > MAX_COALESCED_BYTES {
+        let is_small_frame = chunk.len() <= MAX_SMALL_FRAME_BYTES;
+        if !is_small_frame || self.coalesced_tail.len() + chunk.len() > MAX_COALESCED_BYTES {
             self.seal_coalesced();
         }
-        if is_small {
+        if is_small_frame {
             self.coalesced_tail.extend_from_slice(&chunk);
         } else {
             self.chunks.push_back(chunk);
@@ -184,8 +184,9 @@ mod tests {
     #[test]
     fn coalesces_small_frames_in_order() {
         let mut queue = ByteQueue::default();
-        let sizes = [1, MAX_SMALL_FRAME_BYTES, MAX_SMALL_FRAME_BYTES + 1, 7, 0, MAX_COALESCED_BYTES, 3];
-        let chunks: Vec<Bytes> = sizes.iter().map(|&size| Bytes::from(vec![size as u8; size])).collect();
+        let frame_sizes = [1, MAX_SMALL_FRAME_BYTES, MAX_SMALL_FRAME_BYTES + 1, 7, 0, MAX_COALESCED_BYTES, 3];
+        let chunks: Vec<Bytes> =
+            frame_sizes.iter().map(|&size| Bytes::from(vec![size as u8; size])).collect();
         for _ in 0..2 {
             chunks.iter().cloned().for_each(|chunk| queue.push(chunk));
         }

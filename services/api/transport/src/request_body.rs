@@ -80,7 +80,7 @@ pub(crate) struct RequestBody {
     budget: Arc<ByteBudget>,
     metrics: Arc<Metrics>,
     complete_messages: RequestMessages,
-    prefix: LengthPrefix,
+    length_prefix: LengthPrefix,
     /// The length of a message that is waiting for its permit, and the future that acquires it.
     pending_permit: Option<(usize, BoxFuture<'static, Result<BytePermit, ApiError>>)>,
     partial_message: Option<PartialMessage>,
@@ -112,7 +112,7 @@ impl RequestBody {
             budget,
             metrics,
             complete_messages,
-            prefix: LengthPrefix::default(),
+            length_prefix: LengthPrefix::default(),
             pending_permit: None,
             partial_message: None,
             unparsed_bytes: Bytes::new(),
@@ -141,7 +141,7 @@ impl RequestBody {
         timer.as_mut().poll(context).is_ready()
     }
 
-    fn fail(&mut self, error: ApiError) -> FramePoll {
+    fn fail_with(&mut self, error: ApiError) -> FramePoll {
         self.metrics.count_rejection(&error);
         (self.has_ended, self.pending_permit, self.partial_message, self.deadline) = (true, None, None, None);
         // Drop the unread body, so that its bytes return to the connection's flow-control window.
@@ -158,9 +158,9 @@ impl RequestBody {
             ));
         }
         let permit_bytes = self.call_kind.permit_bytes(len as u64)?;
-        let gate = self.complete_messages.take_gate();
+        let message_gate = self.complete_messages.take_gate();
         let permit = match permit_bytes {
-            _ if gate.is_some() => None,
+            _ if message_gate.is_some() => None,
             0 => Some(BytePermit::default()),
             _ => self.budget.try_acquire(permit_bytes),
         };
@@ -169,8 +169,8 @@ impl RequestBody {
             None => {
                 let budget = self.budget.clone();
                 let permit_bytes = async move {
-                    if let Some(gate) = gate {
-                        gate.await?;
+                    if let Some(message_gate) = message_gate {
+                        message_gate.await?;
                     }
                     budget.acquire_with_timeout(permit_bytes, "requests").await
                 };
@@ -188,23 +188,25 @@ impl RequestBody {
     }
 
     /// Moves buffered bytes into the current message. Returns the bytes to pass to tonic, if any.
-    fn consume_buffered(&mut self, mut partial: PartialMessage) -> Option<Bytes> {
-        let chunk = self.unparsed_bytes.split_to(partial.remaining_bytes.min(self.unparsed_bytes.len()));
-        partial.remaining_bytes -= chunk.len();
-        let is_complete = partial.remaining_bytes == 0;
+    fn consume_buffered(&mut self, mut partial_message: PartialMessage) -> Option<Bytes> {
+        let chunk =
+            self.unparsed_bytes.split_to(partial_message.remaining_bytes.min(self.unparsed_bytes.len()));
+        partial_message.remaining_bytes -= chunk.len();
+        let is_complete = partial_message.remaining_bytes == 0;
         if is_complete && !self.call_kind.has_one_message() {
             self.deadline = None;
         }
         if !self.call_kind.bypasses_tonic() {
-            self.partial_message = (!is_complete).then_some(partial);
+            self.partial_message = (!is_complete).then_some(partial_message);
             return Some(chunk);
         }
-        partial.bytes.extend_from_slice(&chunk);
+        partial_message.bytes.extend_from_slice(&chunk);
         if !is_complete {
-            self.partial_message = Some(partial);
+            self.partial_message = Some(partial_message);
             return None;
         }
-        self.complete_messages.push(RequestMessage { bytes: partial.bytes.into(), permit: partial.permit });
+        self.complete_messages
+            .push(RequestMessage { bytes: partial_message.bytes.into(), permit: partial_message.permit });
         Some(Bytes::from_static(&PLACEHOLDER_MESSAGE))
     }
 
@@ -212,7 +214,7 @@ impl RequestBody {
         self.pending_permit.is_none()
             && self.partial_message.is_none()
             && self.unparsed_bytes.is_empty()
-            && self.prefix.filled_bytes == 0
+            && self.length_prefix.filled_bytes == 0
     }
 }
 
@@ -231,22 +233,20 @@ impl Body for RequestBody {
                 this.pending_permit = None;
                 match acquire {
                     Ok(permit) => this.admit_message(len, permit),
-                    Err(error) => return this.fail(error),
+                    Err(error) => return this.fail_with(error),
                 }
             }
-            if this
-                .partial_message
-                .as_ref()
-                .is_some_and(|partial| partial.remaining_bytes == 0 || !this.unparsed_bytes.is_empty())
-            {
-                let Some(partial) = this.partial_message.take() else { continue };
-                match this.consume_buffered(partial) {
+            if this.partial_message.as_ref().is_some_and(|partial_message| {
+                partial_message.remaining_bytes == 0 || !this.unparsed_bytes.is_empty()
+            }) {
+                let Some(partial_message) = this.partial_message.take() else { continue };
+                match this.consume_buffered(partial_message) {
                     Some(chunk) => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
                     None => continue,
                 }
             }
             if !this.unparsed_bytes.is_empty() {
-                let message_started = match this.prefix.read_from(&mut this.unparsed_bytes) {
+                let message_started = match this.length_prefix.read_from(&mut this.unparsed_bytes) {
                     Ok(Some(len)) => this.start_message(len).map(|()| true),
                     Ok(None) => Ok(false),
                     Err(error) => Err(error),
@@ -255,11 +255,11 @@ impl Body for RequestBody {
                     // tonic needs the prefix of any message that it decodes itself.
                     Ok(true) if !this.call_kind.bypasses_tonic() => {
                         return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(
-                            &this.prefix.bytes,
+                            &this.length_prefix.bytes,
                         )))));
                     }
                     Ok(_) => continue,
-                    Err(error) => return this.fail(error),
+                    Err(error) => return this.fail_with(error),
                 }
             }
             match Pin::new(&mut this.inner).poll_frame(context) {
@@ -269,7 +269,7 @@ impl Body for RequestBody {
                 },
                 Poll::Ready(None) if !this.is_between_messages() => {
                     return this
-                        .fail(ApiError::new(Reason::InvalidArgument, "the last message is truncated"));
+                        .fail_with(ApiError::new(Reason::InvalidArgument, "the last message is truncated"));
                 }
                 Poll::Ready(end) => {
                     (this.has_ended, this.deadline) = (true, None);
@@ -277,7 +277,7 @@ impl Body for RequestBody {
                 }
                 Poll::Pending => {
                     return if this.poll_deadline(context) {
-                        this.fail(receive_timeout_error())
+                        this.fail_with(receive_timeout_error())
                     } else {
                         Poll::Pending
                     };
@@ -353,13 +353,13 @@ mod tests {
 
     #[tokio::test]
     async fn parses_messages_at_any_chunk_boundary() {
-        let sizes = [0, 1, 5, 300, 0, 30_000, 4];
-        let stream: Vec<u8> = sizes.iter().flat_map(|&size| framed_message(size)).collect();
+        let message_sizes = [0, 1, 5, 300, 0, 30_000, 4];
+        let stream: Vec<u8> = message_sizes.iter().flat_map(|&size| framed_message(size)).collect();
         let budget = ByteBudget::new(1 << 20);
         for chunk_len in [1, 2, 3, 4, 5, 6, 7, 64, 1000, stream.len()] {
             let chunks = || stream.chunks(chunk_len).map(<[u8]>::to_vec);
             let mut batches = body(CallKind::PublishBatches, &budget, chunks(), true);
-            for size in sizes {
+            for size in message_sizes {
                 assert_eq!(
                     expect_data(poll(&mut batches)),
                     PLACEHOLDER_MESSAGE.as_slice(),
@@ -416,7 +416,7 @@ mod tests {
         drop(first_message);
         assert_eq!(expect_data(next_frame(&mut body).await), PLACEHOLDER_MESSAGE.as_slice());
         // A third message that gets no permit is rejected after a timeout.
-        let _second = body.complete_messages.pop_message().unwrap();
+        let _second_message = body.complete_messages.pop_message().unwrap();
         let mut third_body =
             super::tests::body(CallKind::PublishBatches, &budget, [framed_message(6_000)], false);
         assert_eq!(expect_error_reason(next_frame(&mut third_body).await), Reason::Overloaded);
@@ -426,7 +426,7 @@ mod tests {
     async fn unary_request_times_out_and_releases_permit() {
         let budget = ByteBudget::new(1 << 20);
         for chunks in [vec![], vec![framed_message(100)], vec![framed_message(100)[..50].to_vec()]] {
-            let start = Instant::now();
+            let started_at = Instant::now();
             let mut body = body(CallKind::Publish, &budget, chunks.clone(), false);
             let mut poll_result = next_frame(&mut body).await;
             if chunks == [framed_message(100)] {
@@ -435,7 +435,7 @@ mod tests {
                 poll_result = next_frame(&mut body).await;
             }
             assert_eq!(expect_error_reason(poll_result), Reason::Overloaded);
-            assert!((MESSAGE_RECEIVE_TIMEOUT..MESSAGE_RECEIVE_TIMEOUT * 2).contains(&start.elapsed()));
+            assert!((MESSAGE_RECEIVE_TIMEOUT..MESSAGE_RECEIVE_TIMEOUT * 2).contains(&started_at.elapsed()));
             drop(body);
             assert_eq!(budget.used_bytes(), 0);
         }

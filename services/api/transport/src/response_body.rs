@@ -46,7 +46,7 @@ impl ResponseMemory {
     }
 }
 
-/// The request's slot and unsent guard, both held until HTTP/2 has sent the whole response.
+/// The request's concurrency slot and its [`UnsentResponseGuard`], both kept until HTTP/2 has sent the whole response.
 pub(crate) type RequestGuards = (OwnedSemaphorePermit, Option<UnsentResponseGuard>);
 
 /// A response body that yields bounded chunks, each of which holds the request's guards.
@@ -82,9 +82,10 @@ impl ResponseBody {
     /// Copies as much of `uncopied_bytes` as fits into `output`, and releases the memory permit once all of it is
     /// copied.
     fn copy_into(&mut self, output: &mut Vec<u8>) {
-        let part = &self.uncopied_bytes[..self.uncopied_bytes.len().min(MAX_CHUNK_BYTES - output.len())];
-        output.extend_from_slice(part);
-        let copied_len = part.len();
+        let bytes_to_copy =
+            &self.uncopied_bytes[..self.uncopied_bytes.len().min(MAX_CHUNK_BYTES - output.len())];
+        output.extend_from_slice(bytes_to_copy);
+        let copied_len = bytes_to_copy.len();
         self.uncopied_bytes.advance(copied_len);
         if self.uncopied_bytes.is_empty() {
             // Replace the exhausted slice, because even an empty slice keeps the whole buffer alive.
@@ -125,7 +126,8 @@ impl Body for ResponseBody {
             && let Some(messages) = &mut this.messages
         {
             match messages.poll_next_unpin(context) {
-                // Send a medium-sized buffer as it is, because it is already a copy and keeps no batch in memory.
+                // Send a medium-sized buffer without copying, because it is already a copy and keeps no batch in
+                // memory.
                 Poll::Ready(Some((messages, _released)))
                     if output.is_empty()
                         && (MIN_ZERO_COPY_BYTES..=MAX_CHUNK_BYTES).contains(&messages.len()) =>
@@ -190,8 +192,8 @@ mod tests {
     }
 
     fn sample_chunks() -> Vec<Bytes> {
-        let sizes = [10, MAX_CHUNK_BYTES, 0, 1, MAX_CHUNK_BYTES + 1, 5 * MAX_CHUNK_BYTES, 3];
-        sizes.iter().map(|&len| Bytes::from(vec![len as u8; len])).collect()
+        let chunk_sizes = [10, MAX_CHUNK_BYTES, 0, 1, MAX_CHUNK_BYTES + 1, 5 * MAX_CHUNK_BYTES, 3];
+        chunk_sizes.iter().map(|&len| Bytes::from(vec![len as u8; len])).collect()
     }
 
     #[test]

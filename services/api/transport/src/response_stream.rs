@@ -30,8 +30,8 @@ struct DrainGuard {
 
 impl Drop for DrainGuard {
     fn drop(&mut self) {
-        if let Some(reset) = &self.reset {
-            reset.set_drain_timeout(self.drain_timeout);
+        if let Some(reset_handle) = &self.reset {
+            reset_handle.set_drain_timeout(self.drain_timeout);
         }
     }
 }
@@ -43,7 +43,7 @@ pub type FinalStatus = BoxStream<'static, Status>;
 /// ends, a client that reads nothing for `timeout` is reset.
 pub fn response_stream<T: Send + 'static>(
     capacity: usize,
-    reset: Option<ResetHandle>,
+    reset_handle: Option<ResetHandle>,
     drain_timeout: Duration,
 ) -> (ResponseStream<T>, ReceiverStream<T>, FinalStatus) {
     let (sender, receiver) = mpsc::channel(capacity);
@@ -52,7 +52,7 @@ pub fn response_stream<T: Send + 'static>(
         .filter_map(|final_status| std::future::ready(final_status.ok()))
         .boxed();
     (
-        ResponseStream { sender, status_tx, _drain_guard: DrainGuard { reset, drain_timeout } },
+        ResponseStream { sender, status_tx, _drain_guard: DrainGuard { reset: reset_handle, drain_timeout } },
         ReceiverStream::new(receiver),
         final_status,
     )
@@ -72,13 +72,13 @@ pub struct ReadTimeoutGuard(
 );
 
 /// Resets the call unless the returned guard is dropped within `timeout`, so that an unread response frees its memory.
-pub fn reset_unless_read(timeout: Duration, reset: Option<ResetHandle>) -> ReadTimeoutGuard {
+pub fn reset_unless_read(timeout: Duration, reset_handle: Option<ResetHandle>) -> ReadTimeoutGuard {
     let (guard_tx, guard_dropped) = oneshot::channel();
     tokio::spawn(async move {
         if tokio::time::timeout(timeout, guard_dropped).await.is_err()
-            && let Some(reset) = reset
+            && let Some(reset_handle) = reset_handle
         {
-            reset.reset_now();
+            reset_handle.reset_now();
         }
     });
     ReadTimeoutGuard(guard_tx)
@@ -121,13 +121,16 @@ mod tests {
         responses.sender.send(1).await.unwrap();
         let late_permit = responses.sender.clone().reserve_owned().await.unwrap();
         responses.end_with_error(ApiError::new(Reason::NotReady, "stopping"));
-        let items = tokio::spawn(stream.collect::<Vec<_>>());
+        let collect_task = tokio::spawn(stream.collect::<Vec<_>>());
         tokio::task::yield_now().await;
         late_permit.send(2);
-        let items = items.await.unwrap();
-        assert_eq!(items.len(), 3);
-        assert_eq!((items[0].as_ref().unwrap(), items[1].as_ref().unwrap()), (&1, &2));
-        assert_eq!(ApiError::from_status(items[2].as_ref().unwrap_err()).unwrap().reason, Reason::NotReady);
+        let collect_task = collect_task.await.unwrap();
+        assert_eq!(collect_task.len(), 3);
+        assert_eq!((collect_task[0].as_ref().unwrap(), collect_task[1].as_ref().unwrap()), (&1, &2));
+        assert_eq!(
+            ApiError::from_status(collect_task[2].as_ref().unwrap_err()).unwrap().reason,
+            Reason::NotReady
+        );
     }
 
     #[tokio::test]

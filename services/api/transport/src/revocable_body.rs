@@ -27,14 +27,14 @@ pub struct RevocableBody {
 
 impl RevocableBody {
     /// Wraps `inner` so that it is dropped when `reset` fires.
-    pub fn new(inner: TonicBody, reset: ResetHandle) -> Self {
+    pub fn new(inner: TonicBody, reset_handle: ResetHandle) -> Self {
         let (inner, poll_count) = (Arc::new(Mutex::new(Some(inner))), Arc::<AtomicU64>::default());
         let (alive, body_dropped) = oneshot::channel();
         let (body, task_poll_count) = (Arc::downgrade(&inner), poll_count.clone());
         tokio::spawn(async move {
             tokio::select! {
                 _ = body_dropped => {}
-                () = reset.wait_for_reset(&task_poll_count) => {
+                () = reset_handle.wait_for_reset(&task_poll_count) => {
                     let body = body.upgrade().and_then(|body| body.lock().take());
                     drop(body);
                 }
@@ -81,12 +81,12 @@ mod tests {
     const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Returns a body and a function that reports whether its memory is still allocated.
-    fn tracked_body(reset: &ResetHandle) -> (RevocableBody, impl Fn() -> bool) {
-        let memory = Arc::new(());
-        let is_retained = Arc::downgrade(&memory);
-        let bytes = Bytes::from_owner(TrackedBytes(memory));
-        let body = RevocableBody::new(TonicBody::new(Full::new(bytes)), reset.clone());
-        (body, move || is_retained.strong_count() > 0)
+    fn tracked_body(reset_handle: &ResetHandle) -> (RevocableBody, impl Fn() -> bool) {
+        let memory_token = Arc::new(());
+        let weak_memory = Arc::downgrade(&memory_token);
+        let bytes = Bytes::from_owner(TrackedBytes(memory_token));
+        let body = RevocableBody::new(TonicBody::new(Full::new(bytes)), reset_handle.clone());
+        (body, move || weak_memory.strong_count() > 0)
     }
 
     struct TrackedBytes(#[allow(dead_code, reason = "what counts is when it is dropped")] Arc<()>);
@@ -99,33 +99,33 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn drops_unread_body_after_drain_timeout() {
-        let reset = ResetHandle::default();
-        let (mut body, is_retained) = tracked_body(&reset);
+        let reset_handle = ResetHandle::default();
+        let (mut body, weak_memory) = tracked_body(&reset_handle);
         tokio::time::sleep(10 * DRAIN_TIMEOUT).await;
-        assert!(is_retained(), "the response continues");
-        reset.set_drain_timeout(DRAIN_TIMEOUT);
+        assert!(weak_memory(), "the response continues");
+        reset_handle.set_drain_timeout(DRAIN_TIMEOUT);
         tokio::time::sleep(DRAIN_TIMEOUT / 2).await;
-        assert!(is_retained());
+        assert!(weak_memory());
         tokio::time::sleep(DRAIN_TIMEOUT).await;
-        assert!(!is_retained());
+        assert!(!weak_memory());
         assert!(body.frame().await.unwrap().is_err(), "the client cannot take it for a whole answer");
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_client_completes_and_reset_is_immediate() {
-        let reset = ResetHandle::default();
-        let (mut slow_body, _) = tracked_body(&reset);
-        reset.set_drain_timeout(DRAIN_TIMEOUT);
+        let reset_handle = ResetHandle::default();
+        let (mut slow_body, _) = tracked_body(&reset_handle);
+        reset_handle.set_drain_timeout(DRAIN_TIMEOUT);
         for _ in 0..10 {
             tokio::time::sleep(DRAIN_TIMEOUT * 2 / 3).await;
             // Simulate a server that polls for more data and finds none yet.
             slow_body.poll_count.fetch_add(1, Ordering::Relaxed);
         }
         assert_eq!(slow_body.frame().await.unwrap().unwrap().into_data().unwrap(), "an answer");
-        let reset = ResetHandle::default();
-        let (_body, is_retained) = tracked_body(&reset);
-        reset.reset_now();
+        let reset_handle = ResetHandle::default();
+        let (_body, weak_memory) = tracked_body(&reset_handle);
+        reset_handle.reset_now();
         tokio::time::sleep(Duration::from_millis(1)).await;
-        assert!(!is_retained());
+        assert!(!weak_memory());
     }
 }

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use meridian_ledger::{CardVersion, Ledger, OrganisationHistory};
-use meridian_rating::{Card, Counted, Day, Meter, Month, RateError, Terms};
+use meridian_rating::{BillingTerms, Card, Counted, Day, Meter, Month, RateError};
 use meridian_types::{TenantId, Timestamp, counted};
 use meridian_wire::v1::invoice::Kind;
 use meridian_wire::{ApiError, Reason, v1};
@@ -56,8 +56,8 @@ impl TenantUsage {
     }
 
     /// Returns the quantity of this usage that the invoice line `subject` bills. The line must be for the same month.
-    pub(crate) fn quantity_billed_on(&self, subject: &LineSubject, card: &Card) -> Counted {
-        if !subject.covers(self.meter, &self.region, card) {
+    pub(crate) fn quantity_billed_on(&self, subject: &LineSubject, rate_card: &Card) -> Counted {
+        if !subject.covers(self.meter, &self.region, rate_card) {
             return 0;
         }
         saturating_sum(
@@ -121,7 +121,7 @@ impl<'a> Account<'a> {
     }
 
     /// Iterates over all organisations, including deleted ones.
-    pub(crate) fn all(ledger: &'a Ledger) -> impl Iterator<Item = Self> {
+    pub(crate) fn all_accounts(ledger: &'a Ledger) -> impl Iterator<Item = Self> {
         ledger.facts().organisations().map(|history| Self::from_history(ledger, history))
     }
 
@@ -134,9 +134,9 @@ impl<'a> Account<'a> {
         if newest_account.first_month <= month {
             return Ok(newest_account);
         }
-        let same_name =
+        let same_name_histories =
             ledger.facts().organisations().filter(|history| history.newest_version().name == name);
-        Ok(same_name
+        Ok(same_name_histories
             .map(|history| Self::from_history(ledger, history))
             .filter(|account| account.existed_in(month))
             .last()
@@ -223,8 +223,8 @@ impl<'a> Account<'a> {
             .filter(|invoice| invoice.kind() == Kind::CreditNote)
     }
 
-    /// Returns the name of the last rate card assigned to the organisation in `month`, with `true`. If there was none,
-    /// returns the first card assigned later, with `false`.
+    /// Returns the name of the rate card for `month`, and whether the card was assigned in that month. This is the last
+    /// card assigned in the month, or else the first one assigned later.
     pub(crate) fn card_name(&self, month: Month) -> Option<(&'a str, bool)> {
         let versions = self.history.versions();
         let first_version = versions.iter().rposition(|(at, _)| *at <= month.start()).unwrap_or(0);
@@ -238,11 +238,13 @@ impl<'a> Account<'a> {
 
     /// Returns which charges apply in `month`. A month without an assigned rate card is charged for usage only, with no
     /// minimum.
-    pub(crate) fn billing_terms(&self, month: Month) -> Terms {
+    pub(crate) fn billing_terms(&self, month: Month) -> BillingTerms {
         match self.card_name(month) {
-            Some((_, true)) if self.invoice(month).is_some_and(|invoice| invoice.is_final) => Terms::Final,
-            Some((_, true)) => Terms::All,
-            _ => Terms::UsageOnly,
+            Some((_, true)) if self.invoice(month).is_some_and(|invoice| invoice.is_final) => {
+                BillingTerms::FinalMonth
+            }
+            Some((_, true)) => BillingTerms::All,
+            _ => BillingTerms::UsageOnly,
         }
     }
 
@@ -292,22 +294,22 @@ impl<'a> Account<'a> {
     }
 
     pub(crate) fn tenant_usage(&self, tenant: TenantId, month: Month) -> impl Iterator<Item = TenantUsage> {
-        let mut rows = self.ledger.daily_usage(tenant, month);
+        let mut daily_usage_rows = self.ledger.daily_usage(tenant, month);
         for day in month.days() {
-            if rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0)
+            if daily_usage_rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0)
                 && !self.owns_tenant_on(tenant, day)
             {
-                rows.iter_mut().for_each(|row| row.daily_quantities[day.index_in_month()] = 0);
+                daily_usage_rows.iter_mut().for_each(|row| row.daily_quantities[day.index_in_month()] = 0);
             }
         }
-        rows.into_iter().filter(|row| row.daily_quantities != [0; 31]).map(move |row| {
+        daily_usage_rows.into_iter().filter(|row| row.daily_quantities != [0; 31]).map(move |row| {
             let region = self.ledger.facts().region_label(row.region);
             TenantUsage { tenant, meter: row.meter, region, month, daily_quantities: row.daily_quantities }
         })
     }
 
-    /// Returns a tenant's name and labels for an invoice, as of its last membership in the organisation. An id that is
-    /// no tenant of the organisation gets only the organisation's labels.
+    /// Returns a tenant's name and labels for an invoice, as they were when it last belonged to the organisation. A
+    /// tenant that never belonged to it gets only the organisation's labels.
     pub(crate) fn invoice_tenant(&self, id: TenantId) -> v1::InvoiceTenant {
         let tenants = self.tenants.get_or_init(|| {
             let mut tenants = BTreeMap::new();
@@ -335,8 +337,11 @@ impl<'a> Account<'a> {
     }
 
     pub(crate) fn label_keys(&self) -> impl Iterator<Item = &'a String> + use<'a> {
-        let latest = self.latest_version();
-        latest.labels.keys().chain(latest.tenants.iter().flat_map(|tenant| tenant.labels.keys()))
+        let latest_version = self.latest_version();
+        latest_version
+            .labels
+            .keys()
+            .chain(latest_version.tenants.iter().flat_map(|tenant| tenant.labels.keys()))
     }
 }
 
@@ -345,8 +350,11 @@ fn created_at(history: &OrganisationHistory) -> Timestamp {
 }
 
 fn load_prices<'a>(name: &str, version: Option<&'a CardVersion>) -> Result<RateCardPrices<'a>, ApiError> {
-    let version =
-        version.ok_or_else(|| not_found(format!("rate card {name:?} was not found in stream system/usage, which stores the billing history")))?;
+    let version = version.ok_or_else(|| {
+        not_found(format!(
+            "rate card {name:?} was not found in stream system/usage, which stores the billing history"
+        ))
+    })?;
     match &version.card {
         Ok(card) => {
             Ok(RateCardPrices { name: &version.catalog_row.name, version: version.catalog_row.version, card })

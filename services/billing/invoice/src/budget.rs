@@ -28,24 +28,24 @@ pub fn budget_status(
         month: Month::of(now).to_string(),
         ..Default::default()
     };
-    if let Ok((currency, spent, forecast)) = spend_and_forecast(ledger, organisation_id, budget, now) {
+    if let Ok((currency, spent_amount, forecast)) = spend_and_forecast(ledger, organisation_id, budget, now) {
         status.currency = currency.to_string();
-        status.spent = currency.format(spent);
+        status.spent = currency.format(spent_amount);
         status.forecast = forecast.map(|forecast| currency.format(forecast)).unwrap_or_default();
         status.reached = highest_threshold_reached(budget, &status.spent).unwrap_or(0);
     }
     status
 }
 
-fn highest_threshold_reached(budget: &v1::Budget, spent: &str) -> Option<u32> {
-    let (amount, spent) = (parse_amount(&budget.amount).ok()?, parse_amount(spent).ok()?);
+fn highest_threshold_reached(budget: &v1::Budget, spent_amount: &str) -> Option<u32> {
+    let (amount, spent_amount) = (parse_amount(&budget.amount).ok()?, parse_amount(spent_amount).ok()?);
     let thresholds =
         if budget.thresholds.is_empty() { &DEFAULT_ALERT_PERCENTAGES } else { &budget.thresholds[..] };
-    let is_reached = |threshold: &u32| {
+    let is_threshold_reached = |threshold: &u32| {
         let threshold_amount = amount.checked_mul(Decimal::new((*threshold).into(), 2));
-        threshold_amount.is_some_and(|threshold_amount| spent >= threshold_amount)
+        threshold_amount.is_some_and(|threshold_amount| spent_amount >= threshold_amount)
     };
-    thresholds.iter().copied().filter(is_reached).max()
+    thresholds.iter().copied().filter(is_threshold_reached).max()
 }
 
 fn spend_and_forecast(
@@ -77,18 +77,18 @@ fn spend_and_forecast(
                 budget.labels.iter().all(|(key, value)| labels.get(key) == Some(value))
             }
         };
-        let shares = lines.iter().chain(&credit_note_lines).flat_map(|line| &line.tenant_shares);
+        let tenant_shares = lines.iter().chain(&credit_note_lines).flat_map(|line| &line.tenant_shares);
         Ok::<Amount, ApiError>(
-            shares.filter(|(tenant, _)| matches_labels(**tenant)).map(|(_, share)| share.amount).sum(),
+            tenant_shares.filter(|(tenant, _)| matches_labels(**tenant)).map(|(_, share)| share.amount).sum(),
         )
     };
     let mut usage = account.usage(month);
-    let spent = cost_of(&usage)?;
+    let spent_amount = cost_of(&usage)?;
 
     // Extrapolate usage rather than cost, because a minimum, an allowance or a credit applies only once.
     let elapsed_ms = now.0.saturating_sub(month.start().max(account.metered_since()).0);
     if elapsed_ms < MIN_FORECAST_HISTORY_MS {
-        return Ok((prices.card.currency(), spent, None));
+        return Ok((prices.card.currency(), spent_amount, None));
     }
     let remaining_days: Vec<Day> =
         month.days().filter(|day| now < day.end() && prices.card.covers(*day)).collect();
@@ -101,5 +101,5 @@ fn spend_and_forecast(
                 entry.daily_quantities[day.index_in_month()].saturating_add(projected_quantity);
         }
     }
-    Ok((prices.card.currency(), spent, Some(cost_of(&usage).unwrap_or(spent))))
+    Ok((prices.card.currency(), spent_amount, Some(cost_of(&usage).unwrap_or(spent_amount))))
 }

@@ -35,8 +35,8 @@ enum GroupBy<'a> {
 }
 
 impl<'a> GroupBy<'a> {
-    fn parse(text: &'a str) -> Self {
-        match text {
+    fn parse(dimension_name: &'a str) -> Self {
+        match dimension_name {
             "" | "organisation" | "organization" => Self::Organisation,
             "tenant" => Self::Tenant,
             "meter" => Self::Meter,
@@ -67,7 +67,7 @@ pub fn cost_report(
     let is_requested = |account: &Account| {
         is_visible(account.organisation_id) && ["", account.name()].contains(&request.organisation.as_str())
     };
-    let accounts: Vec<Account> = Account::all(ledger).filter(is_requested).collect();
+    let accounts: Vec<Account> = Account::all_accounts(ledger).filter(is_requested).collect();
     if accounts.is_empty() && !request.organisation.is_empty() {
         return Err(Account::not_found_error(&request.organisation));
     }
@@ -102,13 +102,13 @@ pub fn cost_report(
         label_keys.extend(accounts.iter().flat_map(Account::label_keys).cloned());
         if !label_keys.contains(key) {
             let labels = listed(label_keys.iter().take(MAX_LISTED_NAMES));
-            let problem = if key.contains(',') {
+            let error_text = if key.contains(',') {
                 format!("cannot group by more than one dimension ({key:?})")
             } else {
                 format!("no organisation or tenant has the label {key:?}")
             };
             let message =
-                format!("{problem}; group cost by one of {GROUP_BY_DIMENSIONS}, or by a label: {labels}");
+                format!("{error_text}; group cost by one of {GROUP_BY_DIMENSIONS}, or by a label: {labels}");
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
     }
@@ -123,16 +123,17 @@ pub fn cost_report(
         rows.sort_by_key(|((currency, _), amount)| (*currency, Reverse(*amount)));
     }
     response.next_page_token = page.next_token(rows.len());
-    let row = |((currency, key), amount): ((Currency, String), Amount)| v1::CostRow {
+    let to_cost_row = |((currency, key), amount): ((Currency, String), Amount)| v1::CostRow {
         key,
         currency: currency.to_string(),
         amount: currency.format(amount),
     };
-    response.rows = rows.into_iter().take(page.0.end).skip(page.0.start).map(row).collect();
+    response.rows = rows.into_iter().take(page.0.end).skip(page.0.start).map(to_cost_row).collect();
     response.sealed = has_sealed && !has_open;
     if omission_notes.len() > MAX_LISTED_NAMES {
-        let extra_count = omission_notes.split_off(MAX_LISTED_NAMES).len();
-        omission_notes.push(format!("and {extra_count} more; specify an organisation to see the reason"));
+        let unlisted_note_count = omission_notes.split_off(MAX_LISTED_NAMES).len();
+        omission_notes
+            .push(format!("and {unlisted_note_count} more; specify an organisation to see the reason"));
     }
     response.left_out = omission_notes;
     Ok(response)
@@ -173,8 +174,10 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
         Ok(owed_amounts) => {
             owed_amounts.into_iter().for_each(|(currency, amount)| add_note(currency, amount, billing_note))
         }
-        Err(error) => notes
-            .push(format!("organisation {name}: cannot price the usage that arrived after {month} was sealed: {}", error.message)),
+        Err(error) => notes.push(format!(
+            "organisation {name}: cannot price the usage that arrived after {month} was sealed: {}",
+            error.message
+        )),
     }
     notes
 }
@@ -230,8 +233,8 @@ fn add_invoice(
                     let usage = usage
                         .filter(|usage| !usage.is_empty())
                         .unwrap_or_else(|| [(String::new(), 1)].into());
-                    let parts = split(share.amount, &Vec::from_iter(usage.values().copied()));
-                    usage.keys().zip(parts).for_each(|(key, part)| add_amount(key, part));
+                    let amount_parts = split(share.amount, &Vec::from_iter(usage.values().copied()));
+                    usage.keys().zip(amount_parts).for_each(|(key, part)| add_amount(key, part));
                 }
             }
         }
@@ -250,14 +253,14 @@ fn usage_weights(
     last_day: Day,
 ) -> BTreeMap<String, Counted> {
     let mut weights: BTreeMap<String, Counted> = BTreeMap::new();
-    let mut add = |key: String, quantity: Counted| {
-        let sum = weights.entry(key).or_default();
-        *sum = sum.saturating_add(quantity);
+    let mut add_weight = |key: String, quantity: Counted| {
+        let weight_sum = weights.entry(key).or_default();
+        *weight_sum = weight_sum.saturating_add(quantity);
     };
     if let GroupBy::Stream | GroupBy::Principal = group_by {
         let (facts, month) = (account.ledger.facts(), subject.month());
-        // Give no breakdown if the tenant had usage on days outside this organisation, because the monthly detail
-        // would expose that usage.
+        // Give no breakdown if the tenant had usage on days when it did not belong to this organisation, because the
+        // monthly detail would expose that usage.
         let daily_rows = account.ledger.daily_usage(tenant, month);
         let has_usage =
             |day: &Day| daily_rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0);
@@ -273,7 +276,7 @@ fn usage_weights(
                 } else {
                     entry.principal.map(str::to_owned)
                 };
-                add(key.unwrap_or_default(), entry.quantity);
+                add_weight(key.unwrap_or_default(), entry.quantity);
             }
         }
     } else {
@@ -284,7 +287,10 @@ fn usage_weights(
             for (day, quantity) in
                 entry.days_with_usage().filter(|(day, _)| subject.contains(*day) && *day <= last_day)
             {
-                add(if group_by == GroupBy::Day { day.to_string() } else { entry.region.clone() }, quantity);
+                add_weight(
+                    if group_by == GroupBy::Day { day.to_string() } else { entry.region.clone() },
+                    quantity,
+                );
             }
         }
     }

@@ -12,7 +12,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::account::{self, Account};
 use crate::balances::MonthBalances;
 use crate::document::{self, seal};
-use crate::line::{Line, TenantShare, amount, parse_field};
+use crate::line::{Line, TenantShare, parse_amount, parse_field};
 
 const MAX_REASON_CHARS: usize = 1_000;
 
@@ -63,16 +63,21 @@ pub fn credit_note(
 /// Recomputes a credit note, unsealed, from the request that it records.
 pub(crate) fn recompute(ledger: &Ledger, note: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
     let balance = InvoiceBalance::load(ledger, &note.corrects)?;
-    balance.build_note(ledger, note.corrects_line, -amount(balance.currency, &note.total)?, &note.reason)
+    balance.build_note(
+        ledger,
+        note.corrects_line,
+        -parse_amount(balance.currency, &note.total)?,
+        &note.reason,
+    )
 }
 
 /// Returns an invoice's lines net of its credit notes.
 pub(crate) fn remaining_lines(account: &Account, invoice: &v1::Invoice) -> Result<Vec<Line>, ApiError> {
     let (currency, mut lines) = (parse_field(&invoice.currency)?, Line::parse_all(invoice)?);
-    let notes = account.credit_notes().filter(|note| note.corrects == invoice.number);
-    for correction in notes.flat_map(|note| &note.lines) {
-        if let Some(line) = lines.get_mut((correction.corrects_line as usize).wrapping_sub(1)) {
-            line.add_shares(&Line::from_wire(correction, currency)?, 1);
+    let credit_notes = account.credit_notes().filter(|note| note.corrects == invoice.number);
+    for correction_line in credit_notes.flat_map(|note| &note.lines) {
+        if let Some(line) = lines.get_mut((correction_line.corrects_line as usize).wrapping_sub(1)) {
+            line.add_shares(&Line::from_wire(correction_line, currency)?, 1);
         }
     }
     Ok(lines)
@@ -112,30 +117,30 @@ impl<'a> InvoiceBalance<'a> {
     /// Returns, for each billed month, the most that can be credited and the indexes of the creditable lines. A
     /// `line_number` of 0 selects the whole invoice.
     fn creditable_lines(&self, line_number: u32) -> Vec<(Amount, Vec<usize>)> {
-        let mut months: BTreeMap<Month, Vec<usize>> = BTreeMap::new();
+        let mut line_indexes_by_month: BTreeMap<Month, Vec<usize>> = BTreeMap::new();
         for (index, entry) in self.remaining_lines.iter().enumerate() {
             if (line_number == 0 || line_number as usize == index + 1) && entry.amount() > Amount::ZERO {
-                months.entry(entry.subject.month()).or_default().push(index);
+                line_indexes_by_month.entry(entry.subject.month()).or_default().push(index);
             }
         }
-        let with_limit = |(month, indexes): (Month, Vec<usize>)| {
+        let with_credit_limit = |(month, indexes): (Month, Vec<usize>)| {
             let billed_amount: Amount =
                 indexes.iter().map(|index| self.remaining_lines[*index].amount()).sum();
             (billed_amount.min(self.month_balances.net_billed(month, self.currency)), indexes)
         };
-        months.into_iter().map(with_limit).collect()
+        line_indexes_by_month.into_iter().map(with_credit_limit).collect()
     }
 
     /// Splits the requested amount across the invoice's lines.
     fn allocate(&self, line_number: u32, requested_amount: Amount) -> Vec<Amount> {
         let (sources, mut parts) =
             (self.creditable_lines(line_number), vec![Amount::ZERO; self.remaining_lines.len()]);
-        let month_parts =
+        let amounts_by_month =
             split(-requested_amount, &Vec::from_iter(sources.iter().map(|(limit, _)| limit.weight())));
-        for ((_, indexes), part) in sources.into_iter().zip(month_parts) {
-            let weights =
+        for ((_, indexes), part) in sources.into_iter().zip(amounts_by_month) {
+            let line_weights =
                 Vec::from_iter(indexes.iter().map(|index| self.remaining_lines[*index].amount().weight()));
-            indexes.into_iter().zip(split(part, &weights)).for_each(|(index, part)| parts[index] = part);
+            indexes.into_iter().zip(split(part, &line_weights)).for_each(|(index, part)| parts[index] = part);
         }
         parts
     }
@@ -205,7 +210,7 @@ impl<'a> InvoiceBalance<'a> {
                 continue;
             }
             let shares = remaining_line.tenant_shares.keys().zip(parts).filter(|(_, amount)| amount.0 != 0);
-            let correction = Line {
+            let correction_line = Line {
                 subject: remaining_line.subject.clone(),
                 unit: None,
                 pricing_steps: vec![format!(
@@ -220,9 +225,9 @@ impl<'a> InvoiceBalance<'a> {
             let wire_line = v1::InvoiceLine {
                 description: format!("Correction: {}", billed_line.description),
                 corrects_line: billed_line.number,
-                ..correction.to_wire(Kind::Correction, currency)
+                ..correction_line.to_wire(Kind::Correction, currency)
             };
-            lines.push((correction, wire_line));
+            lines.push((correction_line, wire_line));
         }
 
         let mut note = v1::Invoice {

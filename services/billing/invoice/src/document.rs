@@ -47,8 +47,8 @@ pub fn seal(draft: v1::Invoice, sealed_at: Timestamp, early: bool) -> v1::Invoic
 
 /// Hashes the invoice's protobuf encoding, in which fields are ordered by number and labels by key.
 pub(crate) fn digest(invoice: &v1::Invoice) -> String {
-    let content = v1::Invoice { number: String::new(), digest: String::new(), ..invoice.clone() };
-    blake3::hash(&content.encode_to_vec()).to_string()
+    let hashed_invoice = v1::Invoice { number: String::new(), digest: String::new(), ..invoice.clone() };
+    blake3::hash(&hashed_invoice.encode_to_vec()).to_string()
 }
 
 /// Returns the invoice without its lines and tenants, for listings.

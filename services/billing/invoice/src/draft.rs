@@ -1,7 +1,7 @@
 //! Drafts an organisation's invoice for a month, and checks whether that month can be sealed next.
 
 use meridian_ledger::Ledger;
-use meridian_rating::{Amount, ChargeItem, Month, Terms};
+use meridian_rating::{Amount, BillingTerms, ChargeItem, Month};
 use meridian_types::listed;
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, Reason, v1};
@@ -35,14 +35,14 @@ pub(crate) fn draft_for_account(account: &Account, month: Month) -> Result<v1::I
 
 fn compute_draft(account: &Account, month: Month, is_final: bool) -> Result<v1::Invoice, ApiError> {
     check_month_open(account, month)?;
-    let terms = match account.billing_terms(month) {
-        Terms::All if is_final => Terms::Final,
-        terms => terms,
+    let billing_terms = match account.billing_terms(month) {
+        BillingTerms::All if is_final => BillingTerms::FinalMonth,
+        billing_terms => billing_terms,
     };
     let prices = account.prices(month)?;
     let (currency, mut prior) = (prices.card.currency(), PriorMonths::compute_before(account, month)?);
     let month_lines =
-        month::rate_lines(prices.card, month, &account.usage(month), terms, &mut prior.carry_over)
+        month::rate_lines(prices.card, month, &account.usage(month), billing_terms, &mut prior.carry_over)
             .map_err(|error| account.rating_error(&prices, &error))?;
     let month_lines = month_lines.into_iter().map(|line| (line.subject.kind(), line));
     let lines =
@@ -120,16 +120,16 @@ pub fn check_sealable(ledger: &Ledger, organisation_id: u64, month: Month) -> Re
 /// The document does not exist, or the month cannot be drafted.
 pub fn find_invoice(
     ledger: &Ledger,
-    reference: &v1::InvoiceRef,
+    invoice_ref: &v1::InvoiceRef,
     current_month: Month,
 ) -> Result<v1::Invoice, ApiError> {
-    if !reference.number.is_empty() {
-        return account::find_sealed_invoice(ledger, &reference.number).cloned();
+    if !invoice_ref.number.is_empty() {
+        return account::find_sealed_invoice(ledger, &invoice_ref.number).cloned();
     }
-    if reference.organisation.is_empty() {
+    if invoice_ref.organisation.is_empty() {
         return Err(ApiError::new(Reason::InvalidArgument, "specify an invoice number or an organisation"));
     }
-    let (account, month) = resolve_reference(ledger, reference, current_month)?;
+    let (account, month) = resolve_reference(ledger, invoice_ref, current_month)?;
     account.invoice(month).cloned().map_or_else(|| draft_for_account(&account, month), Ok)
 }
 
@@ -137,24 +137,24 @@ pub fn find_invoice(
 /// deleted.
 pub fn resolve_organisation_id(
     ledger: &Ledger,
-    reference: &v1::InvoiceRef,
+    invoice_ref: &v1::InvoiceRef,
     current_month: Month,
 ) -> Option<u64> {
-    resolve_reference(ledger, reference, current_month).ok().map(|(account, _)| account.organisation_id)
+    resolve_reference(ledger, invoice_ref, current_month).ok().map(|(account, _)| account.organisation_id)
 }
 
 fn resolve_reference<'a>(
     ledger: &'a Ledger,
-    reference: &v1::InvoiceRef,
+    invoice_ref: &v1::InvoiceRef,
     current_month: Month,
 ) -> Result<(Account<'a>, Month), ApiError> {
-    let month = match reference.month.as_str() {
+    let month = match invoice_ref.month.as_str() {
         "" => current_month,
         month => month
             .parse()
             .map_err(|error| ApiError::new(Reason::InvalidArgument, format!("month: {error}")))?,
     };
-    Ok((Account::by_name(ledger, &reference.organisation, month)?, month))
+    Ok((Account::by_name(ledger, &invoice_ref.organisation, month)?, month))
 }
 
 /// Returns the months that still need an invoice, because they have a charge, a refund or usage that cannot be rated.
@@ -186,22 +186,24 @@ pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Mon
 
 /// Describes the spend commitment shortfall that the organisation would owe if its final invoice were for `month`.
 fn describe_unbilled_commitment(account: &Account, month: Month) -> Option<String> {
-    if account.billing_terms(month) != Terms::All {
+    if account.billing_terms(month) != BillingTerms::All {
         return None;
     }
     let (card, carry_over) = (
         account.billed_prices(month).ok()?.card,
         PriorMonths::compute_before(account, month).ok()?.carry_over,
     );
-    let shortfall = |terms| {
+    let commitment_shortfall = |billing_terms| {
         let lines =
-            month::rate_lines(card, month, &account.usage(month), terms, &mut carry_over.clone()).ok()?;
+            month::rate_lines(card, month, &account.usage(month), billing_terms, &mut carry_over.clone())
+                .ok()?;
         lines.into_iter().find_map(|line| match &line.subject.item {
             ChargeItem::Commitment(name) => Some((name.clone(), line.amount())),
             _ => None,
         })
     };
-    let (name, amount) = shortfall(Terms::Final).filter(|_| shortfall(Terms::All).is_none())?;
+    let (name, amount) = commitment_shortfall(BillingTerms::FinalMonth)
+        .filter(|_| commitment_shortfall(BillingTerms::All).is_none())?;
     Some(format!("{} {} on commitment {name:?}", card.currency().format(amount), card.currency()))
 }
 
@@ -219,7 +221,9 @@ pub fn check_fully_billed(
     if let Some(commitment) = describe_unbilled_commitment(&account, current_month) {
         let (last_month, timing) = match account.invoice(current_month) {
             Some(_) => (current_month.next(), "once that month has started"),
-            None => (current_month, "after the end of the last day (UTC) on which the organisation had tenants"),
+            None => {
+                (current_month, "after the end of the last day (UTC) on which the organisation had tenants")
+            }
         };
         let message = format!(
             "organisation {name} still owes {commitment}. Before you delete the organisation, remove its \
@@ -230,7 +234,7 @@ pub fn check_fully_billed(
     }
     let months = unbilled_months(ledger, organisation_id, current_month);
     let Some(last_month) = months.last() else { return Ok(()) };
-    let steps = if *last_month > current_month {
+    let remedy_steps = if *last_month > current_month {
         format!(
             "The cost was recorded after {current_month} was sealed. Before you delete the organisation, \
              remove its tenants now, and seal {last_month} with --early once that month has started"
@@ -243,7 +247,7 @@ pub fn check_fully_billed(
         )
     };
     let message = format!(
-        "organisation {name} has unbilled cost. {steps}. If you force the deletion instead, the cost is \
+        "organisation {name} has unbilled cost. {remedy_steps}. If you force the deletion instead, the cost is \
          never billed"
     );
     Err(ApiError::new(Reason::MonthOpen, message))

@@ -1,4 +1,5 @@
-//! Traces an invoice line back to the usage frames that it comes from. Only one page of frames is held in memory.
+//! Traces an invoice line back to the usage frames (events in `system/usage`) behind it. Only one page of frames is
+//! held in memory.
 
 use std::collections::BTreeMap;
 
@@ -58,12 +59,15 @@ impl LineExplainer {
             Some(card) => card,
             None => account.billed_prices(subject.month())?.card,
         };
-        let is_on_line =
+        let is_billed_on_line =
             |(_, name): &(RegionId, &str)| meter.is_some_and(|meter| subject.covers(meter, name, card));
 
         let covered_days = |tenant: &TenantId| {
-            let is_owned = |day: &Day| account.owns_tenant_on(*tenant, *day);
-            (*tenant, subject.month().days().filter(|day| subject.contains(*day)).filter(is_owned).collect())
+            let is_tenant_owned = |day: &Day| account.owns_tenant_on(*tenant, *day);
+            (
+                *tenant,
+                subject.month().days().filter(|day| subject.contains(*day)).filter(is_tenant_owned).collect(),
+            )
         };
 
         let has_billed_month = |earlier_invoice: &&v1::Invoice| {
@@ -80,7 +84,7 @@ impl LineExplainer {
         };
         Ok(Self {
             meter,
-            regions: ledger.facts().regions().filter(is_on_line).map(|(id, _)| id).collect(),
+            regions: ledger.facts().regions().filter(is_billed_on_line).map(|(id, _)| id).collect(),
             days_by_tenant: line.tenant_shares.keys().map(covered_days).collect(),
             billed_end_offsets: previous_cut.iter().flat_map(|cut| &cut.lanes).filter_map(lane).collect(),
             unexplained_quantities: line
@@ -134,29 +138,29 @@ impl LineExplainer {
                 self.add_usage(usage);
             }
         });
-        let facts = ledger.facts();
+        let ledger_facts = ledger.facts();
         let frame = |usage: &UsageAdded| v1::LineFrame {
             origin: Some(usage.frame.origin.into()),
             offset: usage.frame.offset.0,
-            region: facts.region_label(usage.frame.origin.region),
+            region: ledger_facts.region_label(usage.frame.origin.region),
             window_ms: usage.window_start.0,
-            tenant: facts.tenant_label(usage.tenant),
-            stream: usage.stream.map(|stream| facts.stream_label(stream)).unwrap_or_default(),
+            tenant: ledger_facts.tenant_label(usage.tenant),
+            stream: usage.stream.map(|stream| ledger_facts.stream_label(stream)).unwrap_or_default(),
             counted: usage.quantity.to_string(),
-            source: usage.source.describe(facts),
+            source: usage.source.describe(ledger_facts),
         };
         let mut frames: Vec<_> = self.page_entries.iter().map(frame).collect();
 
-        // Add a row for usage that no frame explains, which is legitimate only on an adjustment line. On other lines
-        // it is left to show as a mismatched sum.
-        let unexplained = std::mem::take(&mut self.unexplained_quantities);
+        // Add a result row for usage that no usage frame explains. That is expected only on an adjustment line; on
+        // other lines it shows up as a mismatched sum.
+        let unexplained_quantities = std::mem::take(&mut self.unexplained_quantities);
         let is_adjustment = self.line.kind() == Kind::Adjustment;
         for (tenant, quantity) in
-            unexplained.into_iter().filter(|(_, remaining)| *remaining != 0 && is_adjustment)
+            unexplained_quantities.into_iter().filter(|(_, remaining)| *remaining != 0 && is_adjustment)
         {
             if self.count_row(quantity) {
                 frames.push(v1::LineFrame {
-                    tenant: facts.tenant_label(tenant),
+                    tenant: ledger_facts.tenant_label(tenant),
                     counted: quantity.to_string(),
                     source: "usage that was billed while still provisional, or that moved to or from another organisation".to_owned(),
                     ..Default::default()

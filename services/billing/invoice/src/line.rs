@@ -41,7 +41,7 @@ pub(crate) fn parse_field<T: FromStr<Err: Display>>(text: &str) -> Result<T, Api
     text.parse().map_err(decode_error)
 }
 
-pub(crate) fn amount(currency: Currency, text: &str) -> Result<Amount, ApiError> {
+pub(crate) fn parse_amount(currency: Currency, text: &str) -> Result<Amount, ApiError> {
     currency.parse(text).map_err(decode_error)
 }
 
@@ -101,7 +101,7 @@ impl LineSubject {
     }
 
     fn description(&self) -> String {
-        let mut text = match &self.item {
+        let mut description = match &self.item {
             ChargeItem::Usage(meter, region) => {
                 let (initial, name_tail) = meter.as_str().split_at(1);
                 let region_suffix = region.as_ref().map(|region| format!(" in {region}")).unwrap_or_default();
@@ -112,9 +112,9 @@ impl LineSubject {
             ChargeItem::Credit(name) => format!("Credit: {name}"),
         };
         if (self.first_day, self.last_day) != (self.month().first_day(), self.month().last_day()) {
-            text += &format!(", {} to {}", self.first_day, self.last_day);
+            description += &format!(", {} to {}", self.first_day, self.last_day);
         }
-        text
+        description
     }
 }
 
@@ -138,10 +138,10 @@ impl Line {
     }
 
     /// Formats a raw meter count in the line's pricing unit. Empty if the line has no unit.
-    pub(crate) fn format_quantity(&self, counted: i128) -> String {
+    pub(crate) fn format_quantity(&self, raw_quantity: i128) -> String {
         let Some(unit) = self.unit else { return String::new() };
-        let magnitude = unit.format_quantity(counted.unsigned_abs(), self.subject.month());
-        if counted < 0 && magnitude != "0" { format!("-{magnitude}") } else { magnitude }
+        let magnitude = unit.format_quantity(raw_quantity.unsigned_abs(), self.subject.month());
+        if raw_quantity < 0 && magnitude != "0" { format!("-{magnitude}") } else { magnitude }
     }
 
     pub(crate) fn from_wire(line: &v1::InvoiceLine, currency: Currency) -> Result<Self, ApiError> {
@@ -150,7 +150,7 @@ impl Line {
             let raw_quantity = if share.counted.is_empty() { 0 } else { parse_field(&share.counted)? };
             Ok((
                 TenantId(share.tenant_id),
-                TenantShare { raw_quantity, amount: amount(currency, &share.amount)? },
+                TenantShare { raw_quantity, amount: parse_amount(currency, &share.amount)? },
             ))
         };
         Ok(Self {
@@ -169,11 +169,13 @@ impl Line {
 
     /// Converts to the wire form, leaving the line number unset.
     pub(crate) fn to_wire(&self, kind: Kind, currency: Currency) -> v1::InvoiceLine {
-        let counted = |counted: i128| self.unit.map(|_| counted.to_string()).unwrap_or_default();
-        let share = |(tenant, share): (&TenantId, &TenantShare)| v1::InvoiceShare {
+        let format_raw_quantity = |format_raw_quantity: i128| {
+            self.unit.map(|_| format_raw_quantity.to_string()).unwrap_or_default()
+        };
+        let to_wire_share = |(tenant, to_wire_share): (&TenantId, &TenantShare)| v1::InvoiceShare {
             tenant_id: tenant.0,
-            counted: counted(share.raw_quantity),
-            amount: currency.format(share.amount),
+            counted: format_raw_quantity(to_wire_share.raw_quantity),
+            amount: currency.format(to_wire_share.amount),
         };
         let mut line = v1::InvoiceLine {
             kind: kind.into(),
@@ -182,10 +184,10 @@ impl Line {
             last_day: self.subject.last_day.to_string(),
             quantity: self.format_quantity(self.raw_quantity()),
             unit: self.unit.map(|unit| unit.to_string()).unwrap_or_default(),
-            counted: counted(self.raw_quantity()),
+            counted: format_raw_quantity(self.raw_quantity()),
             amount: currency.format(self.amount()),
             steps: self.pricing_steps.clone(),
-            shares: self.tenant_shares.iter().map(share).collect(),
+            shares: self.tenant_shares.iter().map(to_wire_share).collect(),
             ..Default::default()
         };
         match &self.subject.item {

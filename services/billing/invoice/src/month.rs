@@ -3,59 +3,62 @@
 use std::collections::BTreeMap;
 
 use meridian_rating::{
-    Amount, Card, CarryOver, Charge, ChargeItem, Counted, Month, MonthUsage, RateError, Terms, split,
+    Amount, BillingTerms, Card, CarryOver, Charge, ChargeItem, Counted, Month, MonthUsage, RateError, split,
 };
 use meridian_types::TenantId;
 
 use crate::account::TenantUsage;
 use crate::line::{Line, LineSubject, NO_TENANT, TenantShare};
 
-/// Rates a month into invoice lines, each split among the tenants. Usage lines are split by usage. Minimums,
-/// commitments and credits are split by what each tenant owes on the preceding lines.
+/// Prices a month's usage as invoice lines, and splits each line among the tenants. A usage line is split in proportion
+/// to usage. A minimum, commitment or credit is split in proportion to what each tenant owes on the preceding lines.
 pub(crate) fn rate_lines(
     card: &Card,
     month: Month,
     tenant_usage: &[TenantUsage],
-    terms: Terms,
+    billing_terms: BillingTerms,
     carry_over: &mut CarryOver,
 ) -> Result<Vec<Line>, RateError> {
     let mut usage = MonthUsage::new(month);
     for entry in tenant_usage {
         entry
             .days_with_usage()
-            .for_each(|(day, counted)| usage.add(entry.meter, &entry.region, day, counted));
+            .for_each(|(day, raw_quantity)| usage.add(entry.meter, &entry.region, day, raw_quantity));
     }
-    let mut owed: BTreeMap<TenantId, Amount> = BTreeMap::new();
-    let charge_to_line = |Charge { item, first_day, last_day, used: metered, amount, pricing_steps }| {
-        let subject = LineSubject { item, first_day, last_day };
-        let mut weights: BTreeMap<TenantId, Counted> = BTreeMap::new();
-        if metered.is_some() {
-            for entry in tenant_usage {
-                let counted = entry.quantity_billed_on(&subject, card);
-                if counted > 0 {
-                    *weights.entry(entry.tenant).or_default() += counted;
+    let mut owed_by_tenant: BTreeMap<TenantId, Amount> = BTreeMap::new();
+    let charge_to_line =
+        |Charge { item, first_day, last_day, quantity_and_unit: metered, amount, pricing_steps }| {
+            let subject = LineSubject { item, first_day, last_day };
+            let mut tenant_weights: BTreeMap<TenantId, Counted> = BTreeMap::new();
+            if metered.is_some() {
+                for entry in tenant_usage {
+                    let raw_quantity = entry.quantity_billed_on(&subject, card);
+                    if raw_quantity > 0 {
+                        *tenant_weights.entry(entry.tenant).or_default() += raw_quantity;
+                    }
+                }
+            } else {
+                tenant_weights.extend(
+                    owed_by_tenant.iter().map(|(tenant, owed_by_tenant)| (*tenant, owed_by_tenant.weight())),
+                );
+                if tenant_weights.is_empty() {
+                    tenant_weights.insert(NO_TENANT, 1);
                 }
             }
-        } else {
-            weights.extend(owed.iter().map(|(tenant, owed)| (*tenant, owed.weight())));
-            if weights.is_empty() {
-                weights.insert(NO_TENANT, 1);
+            let tenant_amounts = split(amount, &Vec::from_iter(tenant_weights.values().copied()));
+            let mut tenant_shares = BTreeMap::new();
+            for ((tenant, weight), amount) in tenant_weights.into_iter().zip(tenant_amounts) {
+                *owed_by_tenant.entry(tenant).or_default() += amount;
+                if matches!(subject.item, ChargeItem::Usage(..)) {
+                    tenant_shares.insert(
+                        tenant,
+                        TenantShare { raw_quantity: weight.try_into().unwrap_or(i128::MAX), amount },
+                    );
+                } else if amount != Amount::ZERO {
+                    tenant_shares.insert(tenant, TenantShare { raw_quantity: 0, amount });
+                }
             }
-        }
-        let tenant_amounts = split(amount, &Vec::from_iter(weights.values().copied()));
-        let mut tenant_shares = BTreeMap::new();
-        for ((tenant, weight), amount) in weights.into_iter().zip(tenant_amounts) {
-            *owed.entry(tenant).or_default() += amount;
-            if matches!(subject.item, ChargeItem::Usage(..)) {
-                tenant_shares.insert(
-                    tenant,
-                    TenantShare { raw_quantity: weight.try_into().unwrap_or(i128::MAX), amount },
-                );
-            } else if amount != Amount::ZERO {
-                tenant_shares.insert(tenant, TenantShare { raw_quantity: 0, amount });
-            }
-        }
-        Line { subject, unit: metered.map(|(_, unit)| unit), pricing_steps, tenant_shares }
-    };
-    Ok(card.rate(&usage, terms, carry_over)?.into_iter().map(charge_to_line).collect())
+            Line { subject, unit: metered.map(|(_, unit)| unit), pricing_steps, tenant_shares }
+        };
+    Ok(card.rate(&usage, billing_terms, carry_over)?.into_iter().map(charge_to_line).collect())
 }

@@ -5,10 +5,10 @@
 use meridian_rating::{ChargeItem, Currency, InvoicedMonth, InvoicedTotals};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::line::{Line, amount, parse_field};
+use crate::line::{Line, parse_amount, parse_field};
 
-/// Computes the opening balance for a cluster that continues after these invoices. It includes the organisation's own
-/// opening balance and has no invoice numbers. `None` if nothing was ever invoiced.
+/// Computes the opening balance that a restored cluster starts from: the organisation's existing opening balance plus
+/// the totals of `invoices`. The result has no invoice numbers. `None` if nothing was ever invoiced.
 ///
 /// # Errors
 /// Fails if an invoice cannot be parsed.
@@ -62,12 +62,13 @@ pub(crate) fn parse_balance(balance: &v1::OpeningBalance) -> Result<InvoicedTota
     let mut invoiced_sums = InvoicedTotals::default();
     for row in &balance.months {
         let currency = parse_field(&row.currency)?;
-        let (usage, shortfall) = (amount(currency, &row.usage)?, amount(currency, &row.shortfall)?);
+        let (usage, shortfall) =
+            (parse_amount(currency, &row.usage)?, parse_amount(currency, &row.shortfall)?);
         invoiced_sums.months.insert((currency, parse_field(&row.month)?), InvoicedMonth { usage, shortfall });
     }
     for row in &balance.credits {
         let currency = parse_field(&row.currency)?;
-        invoiced_sums.credits_used.insert((currency, row.name.clone()), amount(currency, &row.used)?);
+        invoiced_sums.credits_used.insert((currency, row.name.clone()), parse_amount(currency, &row.used)?);
     }
     Ok(invoiced_sums)
 }

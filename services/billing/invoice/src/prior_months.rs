@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_rating::{Amount, CarryOver, Currency, Month, RateError, Terms};
+use meridian_rating::{Amount, BillingTerms, CarryOver, Currency, Month, RateError};
 use meridian_wire::ApiError;
 
 use crate::account::Account;
@@ -21,7 +21,8 @@ pub(crate) struct PriorMonths {
     pub(crate) carry_over: CarryOver,
     /// The adjustments due for months that are already billed, in month order.
     pub(crate) adjustments: Vec<(Currency, Line)>,
-    /// Months after the last billed one that need an invoice, each with the error that prevents rating it, if any.
+    /// The months that still need an invoice, after the last billed month. A month that cannot be priced is paired with
+    /// its error.
     pub(crate) open_months: Vec<(Month, Option<ApiError>)>,
 }
 
@@ -42,15 +43,16 @@ pub(crate) fn billed_lines(account: &Account) -> Result<BilledLines, ApiError> {
     Ok(invoiced_lines)
 }
 
-/// Returns the pending adjustments for the selected months before `end`, summed by currency.
+/// Sums, by currency, the adjustments that are not invoiced yet. Covers the months before `end_month` that
+/// `includes_month` accepts.
 pub(crate) fn unbilled_amounts(
     account: &Account,
     end_month: Month,
-    is_selected: impl Fn(Month) -> bool,
+    includes_month: impl Fn(Month) -> bool,
 ) -> Result<BTreeMap<Currency, Amount>, ApiError> {
     let mut owed_by_currency: BTreeMap<Currency, Amount> = BTreeMap::new();
     for (currency, line) in PriorMonths::compute_before(account, end_month)?.adjustments {
-        if is_selected(line.subject.month()) {
+        if includes_month(line.subject.month()) {
             *owed_by_currency.entry(currency).or_default() += line.amount();
         }
     }
@@ -61,7 +63,7 @@ pub(crate) fn unbilled_amounts(
 impl PriorMonths {
     pub(crate) fn compute_before(account: &Account, end_month: Month) -> Result<Self, ApiError> {
         let opening_sums = account.latest_version().opening_balance.as_ref().map(read_balance).transpose()?;
-        let mut prior = Self {
+        let mut prior_months = Self {
             carry_over: opening_sums.unwrap_or_default().into(),
             adjustments: Vec::new(),
             open_months: Vec::new(),
@@ -69,7 +71,7 @@ impl PriorMonths {
         let (mut invoiced_lines, last_billed) = (billed_lines(account)?, account.last_billed_month());
         let mut month = account.first_month;
         while month < end_month && Some(month) <= last_billed {
-            prior.rerate_billed_month(
+            prior_months.rerate_billed_month(
                 account,
                 month,
                 end_month,
@@ -77,14 +79,14 @@ impl PriorMonths {
             )?;
             month = month.next();
         }
-        if prior.adjustments.iter().any(|(_, line)| line.amount() < Amount::ZERO) {
-            MonthBalances::for_account(account)?.cap_refunds(&mut prior.adjustments);
+        if prior_months.adjustments.iter().any(|(_, line)| line.amount() < Amount::ZERO) {
+            MonthBalances::for_account(account)?.cap_refunds(&mut prior_months.adjustments);
         }
         while month < end_month {
-            prior.rate_open_month(account, month);
+            prior_months.rate_open_month(account, month);
             month = month.next();
         }
-        Ok(prior)
+        Ok(prior_months)
     }
 
     /// Removes and returns the adjustments in `currency`.
@@ -119,13 +121,16 @@ impl PriorMonths {
     ) -> Result<(), ApiError> {
         let tenant_usage = account.usage(month);
         // A month that was skipped had nothing to bill, so no minimum applies.
-        let terms =
-            if account.invoice(month).is_some() { account.billing_terms(month) } else { Terms::UsageOnly };
-        if terms == Terms::UsageOnly && tenant_usage.is_empty() && invoiced_lines.is_empty() {
+        let terms = if account.invoice(month).is_some() {
+            account.billing_terms(month)
+        } else {
+            BillingTerms::UsageOnly
+        };
+        if terms == BillingTerms::UsageOnly && tenant_usage.is_empty() && invoiced_lines.is_empty() {
             return Ok(());
         }
-        // If the rate card version that billed the month has no price for a day that now has usage, try later
-        // versions, because a version cannot be amended.
+        // Late usage may fall on a day that the originally billed rate card version does not price. Versions are
+        // immutable, so try later versions in that case.
         let mut prices = account.billed_prices(month)?;
         let mut rating_result =
             month::rate_lines(prices.card, month, &tenant_usage, terms, &mut self.carry_over);

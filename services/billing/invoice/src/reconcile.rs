@@ -20,15 +20,16 @@ const MAX_DIFFERENCES: usize = 1_000;
 /// A quantity according to the usage log, and according to invoices.
 type LoggedAndBilled = (i128, i128);
 
-fn difference(tenant: String, message: String, alarm: bool) -> v1::UsageDifference {
+fn usage_difference(tenant: String, message: String, alarm: bool) -> v1::UsageDifference {
     v1::UsageDifference { check: CHECK_NAME.to_owned(), tenant, message, alarm, ..Default::default() }
 }
 
-/// Adds per-meter sums and any differences to `response`, covering the organisations that have a rate card. An open
-/// month is compared with its draft. A difference is an alarm if no later invoice will correct it automatically.
+/// Compares a month's logged usage with its invoices, or with its drafts if it is not sealed, and adds the totals per
+/// meter and any discrepancies to `response`. Covers only organisations with a rate card. A discrepancy is an alarm if
+/// no later invoice will correct it automatically.
 pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconciliationResponse) {
-    let (mut sums, differences) = (BTreeMap::new(), &mut response.differences);
-    for account in Account::all(ledger).filter(|account| account.existed_in(month)) {
+    let (mut totals_by_meter, differences) = (BTreeMap::new(), &mut response.differences);
+    for account in Account::all_accounts(ledger).filter(|account| account.existed_in(month)) {
         let documents = account.invoice(month).into_iter().chain(account.credit_notes());
         for modified_invoice in
             documents.filter(|entry| entry.month == month.to_string() && digest(entry) != entry.digest)
@@ -38,11 +39,12 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
                  the differences",
                 modified_invoice.number
             );
-            differences.push(difference(String::new(), message, true));
+            differences.push(usage_difference(String::new(), message, true));
         }
-        if let Err(error) = compare_with_invoices(&account, month, &mut sums, differences) {
-            let message = format!("cannot bill organisation {} for {month}: {}", account.name(), error.message);
-            differences.push(difference(String::new(), message, !account.is_deleted()));
+        if let Err(error) = compare_with_invoices(&account, month, &mut totals_by_meter, differences) {
+            let message =
+                format!("cannot bill organisation {} for {month}: {}", account.name(), error.message);
+            differences.push(usage_difference(String::new(), message, !account.is_deleted()));
         }
     }
     differences
@@ -51,7 +53,7 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
         differences.sort_by_key(|entry| !entry.alarm);
         differences.truncate(MAX_DIFFERENCES);
     }
-    response.sums.extend(sums.into_iter().map(
+    response.sums.extend(totals_by_meter.into_iter().map(
         |(meter, (logged_quantity, billed_quantity)): (Meter, LoggedAndBilled)| v1::ReconciledSum {
             check: CHECK_NAME.to_owned(),
             place: meter.to_string(),
@@ -66,7 +68,7 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
 fn compare_with_invoices(
     account: &Account,
     month: Month,
-    sums: &mut BTreeMap<Meter, LoggedAndBilled>,
+    totals_by_meter: &mut BTreeMap<Meter, LoggedAndBilled>,
     differences: &mut Vec<v1::UsageDifference>,
 ) -> Result<(), ApiError> {
     let (usage_totals, last_billed) =
@@ -88,17 +90,19 @@ fn compare_with_invoices(
         }),
     };
     let mut totals: BTreeMap<(TenantId, Meter), LoggedAndBilled> = BTreeMap::new();
-    let mut add = |tenant, meter, logged_quantity: i128, billed_quantity: i128| {
-        for sum in [totals.entry((tenant, meter)).or_default(), sums.entry(meter).or_default()] {
+    let mut add_to_totals = |tenant, meter, logged_quantity: i128, billed_quantity: i128| {
+        for sum in [totals.entry((tenant, meter)).or_default(), totals_by_meter.entry(meter).or_default()] {
             *sum = (sum.0.saturating_add(logged_quantity), sum.1.saturating_add(billed_quantity));
         }
     };
-    usage_totals
-        .iter()
-        .for_each(|usage| add(usage.tenant, usage.meter, usage.total().try_into().unwrap_or(i128::MAX), 0));
+    usage_totals.iter().for_each(|usage| {
+        add_to_totals(usage.tenant, usage.meter, usage.total().try_into().unwrap_or(i128::MAX), 0)
+    });
     for line in lines? {
         let Some(meter) = line.subject.meter() else { continue };
-        line.tenant_shares.iter().for_each(|(tenant, share)| add(*tenant, meter, 0, share.raw_quantity));
+        line.tenant_shares
+            .iter()
+            .for_each(|(tenant, share)| add_to_totals(*tenant, meter, 0, share.raw_quantity));
     }
     totals.retain(|_, (logged_quantity, billed_quantity)| logged_quantity != billed_quantity);
     if totals.is_empty() {
@@ -107,9 +111,10 @@ fn compare_with_invoices(
 
     let (alarm, consequence) = match last_billed {
         None => (true, "the draft invoice is wrong: do not seal it, and report this as a bug".to_owned()),
-        Some(_) if account.is_deleted() => {
-            (false, "the organisation was deleted, so no later invoice will correct the billed quantity".to_owned())
-        }
+        Some(_) if account.is_deleted() => (
+            false,
+            "the organisation was deleted, so no later invoice will correct the billed quantity".to_owned(),
+        ),
         Some(last_month) => {
             let next_currency = account.prices(last_month.next()).ok().map(|prices| prices.card.currency());
             let mut due_adjustments =
@@ -124,7 +129,9 @@ fn compare_with_invoices(
                          card in {currency} again"
                     ),
                 ),
-                None => (false, "an adjustment on the next invoice will correct the billed quantity".to_owned()),
+                None => {
+                    (false, "an adjustment on the next invoice will correct the billed quantity".to_owned())
+                }
             }
         }
     };
@@ -134,7 +141,7 @@ fn compare_with_invoices(
             "{meter} usage in {month} differs: {logged_quantity} {unit} were metered, but the invoices of \
              organisation {name} show {billed_quantity}; {consequence}"
         );
-        differences.push(difference(account.ledger.facts().tenant_label(tenant), message, alarm));
+        differences.push(usage_difference(account.ledger.facts().tenant_label(tenant), message, alarm));
     }
     Ok(())
 }
@@ -150,12 +157,12 @@ fn check_unowned_usage(ledger: &Ledger, tenant: TenantId, month: Month) -> Optio
         );
     }
     usage_totals.retain(|_, counted| *counted > 0);
-    let summary = listed(
+    let usage_summary = listed(
         usage_totals.iter().map(|(meter, counted)| format!("{meter} {}", meter.format_human(*counted))),
     );
     let message = format!(
         "some of the tenant's usage is not billed, because the tenant belonged to no organisation on \
-         some days of {month}. Unbilled usage: {summary}"
+         some days of {month}. Unbilled usage: {usage_summary}"
     );
-    (!usage_totals.is_empty()).then(|| difference(ledger.facts().tenant_label(tenant), message, false))
+    (!usage_totals.is_empty()).then(|| usage_difference(ledger.facts().tenant_label(tenant), message, false))
 }

@@ -8,7 +8,8 @@ use crate::document::{digest, seal};
 use crate::line::parse_field;
 use crate::{credit_note, draft};
 
-/// Recomputes an invoice or credit note. `ledger` must hold exactly the frames up to the invoice's cut.
+/// Recomputes an invoice or credit note. `ledger` must contain exactly the usage frames up to the end offsets recorded
+/// in the invoice.
 pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoiceResponse {
     let mut response = v1::CheckInvoiceResponse {
         number: sealed_invoice.number.clone(),
@@ -25,10 +26,11 @@ pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoice
                 seal(recomputed_invoice, Timestamp(sealed_invoice.sealed_at_ms), sealed_invoice.early);
             response.differences.extend(describe_differences(sealed_invoice, &recomputed_invoice));
             if response.differences.is_empty() && recomputed_invoice.digest != sealed_invoice.digest {
-                response
-                    .differences
-                    .push("cannot verify the whole invoice: the sealed invoice has a field that this release \
-                     of Meridian does not compute".to_owned());
+                response.differences.push(
+                    "cannot verify the whole invoice: the sealed invoice has a field that this release \
+                     of Meridian does not compute"
+                        .to_owned(),
+                );
             }
             response.replayed_digest = recomputed_invoice.digest;
         }
@@ -56,19 +58,20 @@ fn describe_differences(sealed_invoice: &v1::Invoice, recomputed_invoice: &v1::I
             ("total", format!("{} {}", invoice.total, invoice.currency)),
         ]
     };
-    let describe = |label: &str, original: &str, replayed: &str| {
+    let describe_mismatch = |label: &str, original: &str, replayed: &str| {
         format!("{label}: sealed as {original}, but recomputed as {replayed}")
     };
-    let mut messages = Vec::new();
+    let mut differences = Vec::new();
     if sealed_invoice.cut != recomputed_invoice.cut {
-        messages.push("the invoice was recomputed from different usage data than it was sealed with".to_owned());
+        differences
+            .push("the invoice was recomputed from different usage data than it was sealed with".to_owned());
     }
     for ((label, original), (_, replayed)) in header_fields(sealed_invoice)
         .into_iter()
         .zip(header_fields(recomputed_invoice))
         .filter(|(original, replayed)| original != replayed)
     {
-        messages.push(describe(label, &original, &replayed));
+        differences.push(describe_mismatch(label, &original, &replayed));
     }
     for index in 0..sealed_invoice.lines.len().max(recomputed_invoice.lines.len()) {
         let (original, replayed) = (sealed_invoice.lines.get(index), recomputed_invoice.lines.get(index));
@@ -78,16 +81,23 @@ fn describe_differences(sealed_invoice: &v1::Invoice, recomputed_invoice: &v1::I
             Some(line) => format!("{}, {} counted, {}", line.description, line.counted, line.amount),
         });
         if original_text != replayed_text {
-            messages.push(describe(&format!("line {}", index + 1), &original_text, &replayed_text));
+            differences.push(describe_mismatch(
+                &format!("line {}", index + 1),
+                &original_text,
+                &replayed_text,
+            ));
         } else if original != replayed {
-            messages.push(format!(
+            differences.push(format!(
                 "line {}: the amount matches, but the pricing steps or cost shares differ",
                 index + 1
             ));
         }
     }
     if sealed_invoice.tenants != recomputed_invoice.tenants {
-        messages.push("the tenants' names, labels or amounts differ between the sealed and the recomputed invoice".to_owned());
+        differences.push(
+            "the tenants' names, labels or amounts differ between the sealed and the recomputed invoice"
+                .to_owned(),
+        );
     }
-    messages
+    differences
 }

@@ -12,7 +12,7 @@ use crate::events::{
     UsageSource,
 };
 use crate::id_map::IdMap;
-use crate::posting::{Posting, merge_rows};
+use crate::posting::{UsagePosting, merge_rows};
 use crate::sums::{Flow, Level, LevelChanges, UsageSums, entry, to_signed};
 use crate::time::{MAX_CLOCK_JUMP_MS, SECOND_MS, WindowGrid, add_ms};
 
@@ -22,7 +22,7 @@ const MAX_LISTED_ADJUSTMENTS: usize = 10_000;
 #[derive(Clone, Debug, Default, PartialEq)]
 struct TenantAccount {
     /// The tenant's current stored bytes and stream count, indexed by [`Level`].
-    levels: [i128; 2],
+    current_levels: [i128; 2],
     /// The sums for each day that had activity.
     daily_sums: Vec<(Day, UsageSums)>,
 }
@@ -75,9 +75,9 @@ pub(crate) struct Accounts {
 }
 
 impl Accounts {
-    pub fn post(&mut self, posting: Posting<'_, '_>) {
-        let Posting { frame, timing, day, flow_totals, level_changes, watcher } = posting;
-        let adjustment = |tenant, meter, window_start, quantity, reason: AdjustmentReason| Adjustment {
+    pub fn record_posting(&mut self, posting: UsagePosting<'_, '_>) {
+        let UsagePosting { frame, timing, day, flow_totals, level_changes, watcher } = posting;
+        let build_adjustment = |tenant, meter, window_start, quantity, reason: AdjustmentReason| Adjustment {
             frame,
             tenant,
             meter,
@@ -105,7 +105,7 @@ impl Accounts {
                 Flow::METERS.into_iter().zip(flow_totals).filter(|(_, quantity)| *quantity > 0)
             {
                 self.record_adjustment(
-                    adjustment(tenant, meter, timing.window_start, to_signed(quantity), reason),
+                    build_adjustment(tenant, meter, timing.window_start, to_signed(quantity), reason),
                     watcher,
                 );
             }
@@ -145,7 +145,7 @@ impl Accounts {
                 })
             });
             self.record_adjustment(
-                adjustment(tenant, meter, window_start, quantity, timing.late_reason),
+                build_adjustment(tenant, meter, window_start, quantity, timing.late_reason),
                 watcher,
             );
         }
@@ -157,7 +157,7 @@ impl Accounts {
             ..UsageSums::default()
         };
         let account = self.tenants.entry(tenant).or_default();
-        account.levels.iter_mut().zip(changes).for_each(|(level, change)| *level += change);
+        account.current_levels.iter_mut().zip(changes).for_each(|(level, change)| *level += change);
         entry(&mut account.daily_sums, Day::of(change_time)).add(&sums);
         self.level_changed_at = self.level_changed_at.max(change_time);
         if change_time >= self.sealed_through {
@@ -180,18 +180,18 @@ impl Accounts {
     pub fn seal(
         &mut self,
         frame: FramePosition,
-        through: Timestamp,
+        seal_through: Timestamp,
         watcher: &mut LedgerWatcher<'_>,
     ) -> bool {
-        let through = self
+        let seal_through = self
             .first_open_window()
-            .map_or(through, |span_start| through.min(add_ms(span_start, MAX_CLOCK_JUMP_MS)));
-        let through = self.window_grid.unwrap_or_default().start_of(through);
-        if through <= self.sealed_through {
+            .map_or(seal_through, |span_start| seal_through.min(add_ms(span_start, MAX_CLOCK_JUMP_MS)));
+        let seal_through = self.window_grid.unwrap_or_default().start_of(seal_through);
+        if seal_through <= self.sealed_through {
             return false;
         }
         if let Some(watcher) = &mut watcher.0 {
-            self.for_each_span(through, &mut |span| {
+            self.for_each_span(seal_through, &mut |span| {
                 span.to_added_event(frame, |seconds| UsageSource::Stored { seconds })
                     .into_iter()
                     .for_each(&mut *watcher);
@@ -206,8 +206,8 @@ impl Accounts {
                 }));
             });
         }
-        self.open_windows = self.open_windows.split_off(&through);
-        self.sealed_through = through;
+        self.open_windows = self.open_windows.split_off(&seal_through);
+        self.sealed_through = seal_through;
         true
     }
 
@@ -238,9 +238,10 @@ impl Accounts {
 
     /// Returns the time up to which storage and stream usage has accrued at `now`. Stored bytes and stream counts do
     /// not change between that time and the end of its month.
-    pub fn accrual_horizon(&self, now: Timestamp) -> Timestamp {
-        let max_horizon = Month::of(add_ms(self.first_open_window().unwrap_or(now), MAX_CLOCK_JUMP_MS)).end();
-        now.max(self.sealed_through).max(self.level_changed_at).min(max_horizon)
+    pub fn accrued_through(&self, now: Timestamp) -> Timestamp {
+        let max_accrual_time =
+            Month::of(add_ms(self.first_open_window().unwrap_or(now), MAX_CLOCK_JUMP_MS)).end();
+        now.max(self.sealed_through).max(self.level_changed_at).min(max_accrual_time)
     }
 
     /// Visits the usage of the open windows up to `end`, ordered by time, tenant and meter.
@@ -248,7 +249,7 @@ impl Accounts {
         let Some(mut span_start) = self.first_open_window() else { return };
         let windows = self.window_grid.unwrap_or_default();
         let mut levels: BTreeMap<TenantId, [i128; 2]> =
-            self.tenants.iter().map(|(tenant, account)| (*tenant, account.levels)).collect();
+            self.tenants.iter().map(|(tenant, account)| (*tenant, account.current_levels)).collect();
         for (tenant, sums) in self.open_windows.values().flatten() {
             let levels = levels.entry(*tenant).or_default();
             levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net_change);
@@ -259,12 +260,12 @@ impl Accounts {
                     Some(next_active) if next_active == span_start => add_ms(span_start, windows.length_ms()),
                     next => Day::of(span_start).end().min(next.unwrap_or(end)),
                 };
-            let activity: Vec<_> =
+            let active_windows: Vec<_> =
                 self.open_windows.range(span_start..span_end).map(|(_, tenants)| tenants).collect();
             let span_end = span_end.min(end);
             for (&tenant, levels) in &mut levels {
                 let mut sums = UsageSums::default();
-                activity
+                active_windows
                     .iter()
                     .filter_map(|tenants| tenants.get(&tenant))
                     .for_each(|window_sums| sums.add(window_sums));
@@ -292,7 +293,7 @@ impl Accounts {
         let account = self.tenants.get(&tenant)?;
         let later_days =
             &account.daily_sums[account.daily_sums.partition_point(|(day, _)| day.month() < month)..];
-        let mut levels = account.levels;
+        let mut levels = account.current_levels;
         for (_, sums) in later_days {
             levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net_change);
         }
@@ -309,7 +310,7 @@ impl Accounts {
 
     pub fn stored_bytes(&self, tenant: TenantId) -> u64 {
         let stored_level =
-            self.tenants.get(&tenant).map_or(0, |account| account.levels[Level::Storage as usize]);
+            self.tenants.get(&tenant).map_or(0, |account| account.current_levels[Level::Storage as usize]);
         u64::try_from(stored_level).unwrap_or(u64::MAX)
     }
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use meridian_types::{Boot, NodeId, Timestamp};
 use meridian_wire::v1;
 
-use crate::differences::{Difference, ReconciliationCheck};
+use crate::differences::{ReconciliationCheck, UsageDiscrepancy};
 use crate::time::{MINUTE_MS, add_ms, format_utc};
 
-/// How long a report may be missing before it counts as a difference.
+/// How long a node's usage report may be missing before reconciliation flags it.
 const MISSING_REPORT_GRACE_MS: u64 = 10 * MINUTE_MS;
 
 /// A set of positive integers, stored as the first and last number of each run.
@@ -53,16 +53,16 @@ struct BootReports {
     has_final_report: bool,
     /// When a gap in the report numbers was first seen, and whether a region restore explains it. `None` if no report
     /// is missing.
-    gap: Option<(Timestamp, bool)>,
-    /// Whether a usage window was sealed while reports from this node boot were missing, and they are still missing.
-    missed_seal: bool,
+    report_gap: Option<(Timestamp, bool)>,
+    /// Whether this node boot still has missing reports that were already missing when a usage window was sealed.
+    missed_window_seal: bool,
 }
 
 /// How a report relates to the node's earlier reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReportArrival {
     /// No usage was lost: the node's current boot has reported before, or its previous boot sent a final report.
-    Seamless,
+    NoLoss,
     /// The node has never reported.
     NewNode,
     /// The previous boot ended without a final report.
@@ -78,8 +78,8 @@ pub(crate) struct BootTracker {
 
 impl BootTracker {
     pub fn record_clock(&mut self, report: &v1::NodeCounts) {
-        let newest = self.node_clocks.entry(NodeId(report.node)).or_default();
-        *newest = (*newest).max((report.boot, report.number, Timestamp(report.at_ms)));
+        let newest_report = self.node_clocks.entry(NodeId(report.node)).or_default();
+        *newest_report = (*newest_report).max((report.boot, report.number, Timestamp(report.at_ms)));
     }
 
     /// Records a report, whose number must be positive. Returns `None` for a duplicate.
@@ -96,7 +96,7 @@ impl BootTracker {
             Some(((_, previous_boot), reports))
                 if *previous_boot == boot || (reports.has_final_report && previous_boot.0 + 1 == boot.0) =>
             {
-                ReportArrival::Seamless
+                ReportArrival::NoLoss
             }
             Some(_) => ReportArrival::AfterKill,
         };
@@ -109,20 +109,25 @@ impl BootTracker {
             reports.reported_through = through;
         }
         reports.has_final_report |= report.last;
-        // Clear `missed_seal` once no report is missing, so that an old gap cannot excuse a new difference.
-        reports.missed_seal &= reports.gap.is_some();
-        reports.gap =
-            reports.report_numbers.first_missing().map(|_| reports.gap.unwrap_or((now, after_restore)));
+        // Clear `missed_window_seal` once no report is missing, so that reports that were once late cannot excuse a
+        // new discrepancy.
+        reports.missed_window_seal &= reports.report_gap.is_some();
+        reports.report_gap = reports
+            .report_numbers
+            .first_missing()
+            .map(|_| reports.report_gap.unwrap_or((now, after_restore)));
         Some(arrival)
     }
 
-    /// Sets `missed_seal` on each node boot that has missing reports or has not reported up to `through`. Returns
-    /// whether any was newly set.
-    pub fn mark_missed(&mut self, through: Timestamp) -> bool {
+    /// Sets `missed_window_seal` on each node boot that has missing reports or has not reported up to `through`.
+    /// Returns whether any flag was newly set.
+    pub fn mark_missed_seal(&mut self, through: Timestamp) -> bool {
         let mut any_newly_marked = false;
         for reports in self.boots.values_mut() {
-            if reports.gap.is_some() || (!reports.has_final_report && reports.reported_through < through) {
-                any_newly_marked |= !std::mem::replace(&mut reports.missed_seal, true);
+            if reports.report_gap.is_some()
+                || (!reports.has_final_report && reports.reported_through < through)
+            {
+                any_newly_marked |= !std::mem::replace(&mut reports.missed_window_seal, true);
             }
         }
         any_newly_marked
@@ -147,13 +152,19 @@ impl BootTracker {
     }
 
     /// Emits a reconciliation difference for each node boot whose usage reports are still missing.
-    pub fn report_differences(&self, now: Timestamp, watermark: Timestamp, emit: &mut dyn FnMut(Difference)) {
+    pub fn report_differences(
+        &self,
+        now: Timestamp,
+        watermark: Timestamp,
+        emit: &mut dyn FnMut(UsageDiscrepancy),
+    ) {
         for (&(node, boot), reports) in &self.boots {
-            let is_superseded = self.newest_boot(node).is_some_and(|newest| !std::ptr::eq(newest, reports));
+            let is_superseded =
+                self.newest_boot(node).is_some_and(|newest_report| !std::ptr::eq(newest_report, reports));
             let is_lost =
                 !reports.has_final_report && (is_superseded || reports.reported_through < watermark);
             if let (Some((missing_since, after_restore)), Some(first_missing)) =
-                (reports.gap, reports.report_numbers.first_missing())
+                (reports.report_gap, reports.report_numbers.first_missing())
                 && now >= add_ms(missing_since, MISSING_REPORT_GRACE_MS)
             {
                 let cause = if after_restore { "were lost in a restore" } else { "are missing" };
@@ -162,20 +173,28 @@ impl BootTracker {
                      (boot {boot}: {} in total, starting at report {first_missing})",
                     reports.report_numbers.missing_count()
                 );
-                let difference = Difference::alarm(ReconciliationCheck::Reports, missing_since, message);
-                emit(Difference { node: Some(node), alarm: !after_restore && !is_lost, ..difference });
+                let difference =
+                    UsageDiscrepancy::alarm(ReconciliationCheck::Reports, missing_since, message);
+                emit(UsageDiscrepancy { node: Some(node), alarm: !after_restore && !is_lost, ..difference });
             }
             if is_lost {
-                let problem =
-                    if is_superseded { "stopped without a final usage report" } else { "has stopped reporting usage" };
+                let problem = if is_superseded {
+                    "stopped without a final usage report"
+                } else {
+                    "has stopped reporting usage"
+                };
                 let message = format!(
                     "node {node} (boot {boot}) {problem}, so the egress and requests that it served \
                      after {} in that run are not billed",
                     format_utc(reports.reported_through)
                 );
-                emit(Difference {
+                emit(UsageDiscrepancy {
                     node: Some(node),
-                    ..Difference::explained(ReconciliationCheck::Reports, reports.reported_through, message)
+                    ..UsageDiscrepancy::explained(
+                        ReconciliationCheck::Reports,
+                        reports.reported_through,
+                        message,
+                    )
                 });
             }
         }

@@ -29,7 +29,7 @@ impl ReconciliationCheck {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Difference {
+pub(crate) struct UsageDiscrepancy {
     pub check: ReconciliationCheck,
     pub occurred_at: Timestamp,
     pub stream: Option<(TenantId, StreamId)>,
@@ -39,7 +39,7 @@ pub(crate) struct Difference {
     pub alarm: bool,
 }
 
-impl Difference {
+impl UsageDiscrepancy {
     pub fn alarm(check: ReconciliationCheck, occurred_at: Timestamp, message: String) -> Self {
         Self { check, occurred_at, stream: None, node: None, message, alarm: true }
     }
@@ -49,19 +49,19 @@ impl Difference {
     }
 }
 
-/// The most recent differences, oldest first.
+/// The most recent usage discrepancies, oldest first.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Differences(VecDeque<Difference>);
+pub(crate) struct RecentDiscrepancies(VecDeque<UsageDiscrepancy>);
 
-impl Differences {
-    pub fn push(&mut self, difference: Difference) {
+impl RecentDiscrepancies {
+    pub fn push(&mut self, difference: UsageDiscrepancy) {
         if self.0.len() == MAX_RETAINED_DIFFERENCES {
             self.0.pop_front();
         }
         self.0.push_back(difference);
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Difference> {
+    pub fn iter(&self) -> impl Iterator<Item = &UsageDiscrepancy> {
         self.0.iter()
     }
 }

@@ -7,7 +7,7 @@ use meridian_rating::{Counted, Day, Meter};
 use meridian_types::{Boot, NodeId, Offset, Origin, Partition, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 
-use crate::facts::Facts;
+use crate::facts::BillingHistory;
 
 /// An effect of a usage frame on the ledger.
 ///
@@ -41,7 +41,7 @@ pub struct UsageAdded {
     /// `None` if the usage covers all of the tenant's streams or belongs to no stream.
     pub stream: Option<StreamId>,
     pub meter: Meter,
-    /// The start of the window that the usage belongs to.
+    /// The start of the usage window that this usage belongs to.
     pub window_start: Timestamp,
     /// The day that the usage counts towards.
     pub day: Day,
@@ -53,7 +53,7 @@ pub struct UsageAdded {
 /// The part of a frame that usage comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UsageSource {
-    /// A row of a gateway's report.
+    /// A gateway's usage report.
     Report {
         node: NodeId,
         /// The boot of the node that sent the report.
@@ -81,7 +81,7 @@ pub enum UsageSource {
 
 impl UsageSource {
     /// Returns a readable description, such as "partition 3 of us, offsets 120 to 179".
-    pub fn describe(self, facts: &Facts) -> String {
+    pub fn describe(self, facts: &BillingHistory) -> String {
         match self {
             Self::Report { node, boot, number } => format!("report {number} of node {node}, boot {boot}"),
             Self::Lane { origin, partition, from, end } => {
@@ -129,7 +129,7 @@ pub struct Adjustment {
     pub meter: Meter,
     /// The start of the usage window being adjusted. If several windows of a day are affected, the earliest.
     pub window_start: Timestamp,
-    /// The start of the window in which the adjustment was recorded.
+    /// The start of the usage window that was current when the adjustment was recorded.
     pub booked_window_start: Timestamp,
     /// The usage in the meter's unit. Negative if the adjustment reduces usage.
     pub quantity: i128,

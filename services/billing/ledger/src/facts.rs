@@ -1,5 +1,5 @@
-//! The history of the billing facts recorded by the catalog. Facts are applied in number order, whichever lane delivers
-//! them.
+//! The history of billing facts: the numbered records in which the catalog reports changes to regions, tenants,
+//! streams, organisations, rate cards and invoices. They are applied in number order, whichever lane delivers them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,8 +22,8 @@ pub struct CardVersion {
 
 /// Names, organisations, rate cards and invoices, including deleted ones.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Facts {
-    applied_through: u64,
+pub struct BillingHistory {
+    last_applied_number: u64,
     /// Billing facts that arrived out of order, by number. They are applied once all earlier facts have arrived.
     pending_facts: BTreeMap<u64, v1::BillingFact>,
     metering: Option<v1::Metering>,
@@ -41,10 +41,10 @@ pub struct Facts {
     invoices_by_organisation: BTreeMap<u64, Vec<Arc<v1::Invoice>>>,
 }
 
-impl Facts {
-    /// Returns the number of the last applied fact. All earlier facts are applied too.
-    pub fn applied_through(&self) -> u64 {
-        self.applied_through
+impl BillingHistory {
+    /// Returns the number of the last applied billing fact. All earlier ones are applied too.
+    pub fn last_applied_number(&self) -> u64 {
+        self.last_applied_number
     }
 
     /// Returns when metering started and the length of its usage windows.
@@ -132,16 +132,17 @@ impl Facts {
         self.invoices.get(*self.invoice_index_by_number.get(number)?)
     }
 
-    /// Whether a fact has been received, even if it is still pending.
+    /// Whether the billing fact with this number has been received, even if it is not applied yet.
     pub(crate) fn contains(&self, number: u64) -> bool {
-        number <= self.applied_through || self.pending_facts.contains_key(&number)
+        number <= self.last_applied_number || self.pending_facts.contains_key(&number)
     }
 
     pub(crate) fn region_metered_since(&self, region: RegionId) -> Option<Timestamp> {
         self.regions.get(&region).map(|(_, since)| *since)
     }
 
-    /// Returns the stream creations and deletions after fact `number`, each with its own fact number.
+    /// Returns the stream creations and deletions after the billing fact with this `number`, each with its own fact
+    /// number.
     pub(crate) fn lifecycle_events_after(&self, number: u64) -> &[(u64, v1::StreamLife)] {
         &self.lifecycle_events[self.lifecycle_events.partition_point(|(fact, _)| *fact <= number)..]
     }
@@ -150,9 +151,9 @@ impl Facts {
         if !self.contains(fact.number) {
             self.pending_facts.insert(fact.number, fact);
         }
-        while let Some(next_fact) = self.pending_facts.remove(&(self.applied_through + 1)) {
-            self.applied_through += 1;
-            // A fact of a kind unknown to this release still uses up its number.
+        while let Some(next_fact) = self.pending_facts.remove(&(self.last_applied_number + 1)) {
+            self.last_applied_number += 1;
+            // Skip a billing fact whose kind this release does not know. Its number still counts as applied.
             if let Some(fact) = next_fact.fact {
                 self.apply(Timestamp(next_fact.at_ms), fact);
             }
@@ -216,7 +217,7 @@ impl Facts {
             self.live_streams.insert((tenant, stream));
         }
         self.lifecycle_events.push((
-            self.applied_through,
+            self.last_applied_number,
             v1::StreamLife { tenant: tenant.0, stream: stream.0, at_ms: fact_time.0, deleted },
         ));
     }

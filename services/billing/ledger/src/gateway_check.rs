@@ -1,30 +1,32 @@
-//! Compares the ingress that gateways counted for a stream with the bytes in its lanes.
+//! Compares the ingress bytes that gateways counted for a stream with the bytes in the stream's log.
 //!
-//! The two sides report at different times, so they are compared in rounds: bytes that one side reported by a round
-//! must be reported by the other side by the next. That round starts only when everyone has reported through a time
-//! after the first. A difference is tolerated once found, so it is reported only once.
+//! The two report at different times, so they are compared in periodic rounds. Bytes that one side has reported in a
+//! round must be reported by the other side by the next round. The next round starts only when all nodes and shards
+//! have reported past the time of the previous round. A mismatch is tolerated once found, so it is reported only once.
 //!
-//! While a stream receives events, a difference smaller than one round's bytes is masked and may surface long after its
-//! cause. An exemption therefore leaves the stream an allowance for the most that could be masked.
+//! While a stream receives events, new traffic hides any mismatch smaller than one round's bytes, which may then
+//! surface long after its cause. A known cause therefore grants the stream an allowance for the most bytes that could
+//! be hidden.
 
 use meridian_rating::Counted;
 use meridian_types::{StreamId, TenantId, Timestamp};
 
-use crate::differences::{Difference, Differences, ReconciliationCheck};
+use crate::differences::{RecentDiscrepancies, ReconciliationCheck, UsageDiscrepancy};
 use crate::time::{MINUTE_MS, add_ms};
 
 /// Minimum time between comparisons of gateway and log totals. It exceeds both the delay between a batch's commit and
 /// its response, and the expected clock skew.
 const MIN_COMPARISON_INTERVAL_MS: u64 = 2 * MINUTE_MS;
-/// Number of comparison rounds for which an exemption lasts. Its cause may take two rounds to reach the totals, which
-/// are evaluated one round later.
+/// Number of gateway-to-log comparisons for which a known cause, such as a restore, excuses mismatches. The cause may
+/// take two comparisons to reach the totals, which are evaluated one comparison later.
 const EXEMPT_ROUNDS: u8 = 3;
 
-/// Bytes of mismatch between gateway and log totals that an exemption excuses, even if the mismatch shows up later.
+/// The mismatch between gateway and log totals that a known cause excuses, in bytes, even if the mismatch shows up
+/// later.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Allowance {
+struct MismatchAllowance {
     bytes: Counted,
-    exemption: Exemption,
+    exemption: MismatchExemption,
 }
 
 /// The ingress bytes of one stream in one region since metering began.
@@ -34,17 +36,17 @@ pub(crate) struct IngressTotals {
     pub gateway_bytes: Counted,
     /// Bytes by which the log may exceed the gateways' count: publishes with an unknown outcome, plus mismatches
     /// already reported.
-    pub allowed_excess: Counted,
-    allowed_deficit: Counted,
+    pub allowed_excess_bytes: Counted,
+    allowed_deficit_bytes: Counted,
 }
 
 impl IngressTotals {
-    /// Returns `[excess, deficit]` in bytes: how far this log total exceeds the gateway total of `other`, and how far
-    /// this gateway total exceeds the log total of `other`.
+    /// Returns `[excess, deficit]` in bytes. The excess is the log total of `self` beyond the gateway total of `other`.
+    /// The deficit is the gateway total of `self` beyond the log total of `other`.
     fn discrepancy(&self, other: &Self) -> [Counted; 2] {
         [
-            self.logged_bytes.saturating_sub(other.gateway_bytes + other.allowed_excess),
-            self.gateway_bytes.saturating_sub(other.logged_bytes + other.allowed_deficit),
+            self.logged_bytes.saturating_sub(other.gateway_bytes + other.allowed_excess_bytes),
+            self.gateway_bytes.saturating_sub(other.logged_bytes + other.allowed_deficit_bytes),
         ]
     }
 }
@@ -55,7 +57,7 @@ pub(crate) struct IngressBalance {
     /// The stream's ingress totals at the previous comparison round.
     previous_totals: IngressTotals,
     /// The excused bytes for an excess in the log and for a deficit, in that order.
-    allowances: [Option<Allowance>; 2],
+    allowances: [Option<MismatchAllowance>; 2],
     /// Whether the stream existed before metering began.
     pub predates_metering: bool,
     /// Whether the stream must be checked in the next comparison round.
@@ -64,10 +66,10 @@ pub(crate) struct IngressBalance {
 
 /// A known reason for gateways and the log to differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exemption {
+pub(crate) enum MismatchExemption {
     /// Metering has just begun, and gateways and shards start counting an existing stream at different moments. The
     /// resulting mismatch is not reported.
-    Start,
+    MeteringStart,
     Restore,
     NodeMissing,
     /// A node's first usage report is not from its first boot, so an earlier boot may have been killed before
@@ -75,13 +77,14 @@ pub(crate) enum Exemption {
     EarlierBoots,
 }
 
-impl Exemption {
-    const ALL: [Self; 4] = [Self::Start, Self::Restore, Self::NodeMissing, Self::EarlierBoots];
+impl MismatchExemption {
+    const ALL: [Self; 4] = [Self::MeteringStart, Self::Restore, Self::NodeMissing, Self::EarlierBoots];
 
-    /// Returns whether the exemption explains an excess, and whether it explains a deficit.
+    /// Returns whether this cause explains the log having more bytes than the gateways counted, and whether it explains
+    /// fewer.
     fn explains(self, predates_metering: bool) -> [bool; 2] {
         match self {
-            Self::Start => [predates_metering; 2],
+            Self::MeteringStart => [predates_metering; 2],
             Self::Restore => [true; 2],
             Self::NodeMissing | Self::EarlierBoots => [true, false],
         }
@@ -90,14 +93,14 @@ impl Exemption {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct GatewayCheck {
-    /// For each [`Exemption`], the number of comparison rounds for which it still applies.
+    /// For each [`MismatchExemption`], the number of gateway-to-log comparisons for which it still applies.
     exempt_rounds: [u8; 4],
     /// When gateway and log totals were last compared.
     last_round_at: Timestamp,
 }
 
 impl GatewayCheck {
-    pub fn add_exemption(&mut self, exemption: Exemption) {
+    pub fn add_exemption(&mut self, exemption: MismatchExemption) {
         self.exempt_rounds[exemption as usize] = EXEMPT_ROUNDS;
     }
 
@@ -108,7 +111,7 @@ impl GatewayCheck {
         if through < add_ms(self.last_round_at, MIN_COMPARISON_INTERVAL_MS) {
             return None;
         }
-        let exemptions = Exemption::ALL
+        let exemptions = MismatchExemption::ALL
             .into_iter()
             .filter(|exemption| self.exempt_rounds[*exemption as usize] > 0)
             .collect();
@@ -122,10 +125,10 @@ impl GatewayCheck {
 }
 
 pub(crate) struct ComparisonRound {
-    /// The time at which the evaluated totals were taken.
+    /// When the gateway and log totals being compared were taken.
     totals_taken_at: Timestamp,
-    exemptions: Vec<Exemption>,
-    /// The excess and deficit of all streams, by the [`Exemption`] that explains them.
+    exemptions: Vec<MismatchExemption>,
+    /// The log's excess and deficit in bytes across all streams, by the [`MismatchExemption`] that explains them.
     explained_bytes: [[Counted; 2]; 4],
 }
 
@@ -134,7 +137,7 @@ impl ComparisonRound {
         &mut self,
         stream: (TenantId, StreamId),
         balance: &mut IngressBalance,
-        differences: &mut Differences,
+        differences: &mut RecentDiscrepancies,
     ) {
         let IngressBalance { current_totals, previous_totals, allowances, predates_metering, is_queued } =
             balance;
@@ -151,27 +154,27 @@ impl ComparisonRound {
                 let bytes = max_masked_bytes[side]
                     .max(discrepancy[side])
                     .max(allowance.map_or(0, |allowance| allowance.bytes));
-                *allowance = Some(Allowance { bytes, exemption });
+                *allowance = Some(MismatchAllowance { bytes, exemption });
             }
-            if let Some(Allowance { bytes, exemption }) = allowance {
-                let explained = discrepancy[side].min(*bytes);
-                self.explained_bytes[*exemption as usize][side] += explained;
-                unexplained_bytes[side] -= explained;
-                *bytes -= explained;
+            if let Some(MismatchAllowance { bytes, exemption }) = allowance {
+                let excused_bytes = discrepancy[side].min(*bytes);
+                self.explained_bytes[*exemption as usize][side] += excused_bytes;
+                unexplained_bytes[side] -= excused_bytes;
+                *bytes -= excused_bytes;
             }
             // Drop the allowance once it is used up or the stream is idle, because only new traffic can hide a
             // mismatch.
             allowance.take_if(|allowance| is_idle || allowance.bytes == 0);
         }
-        current_totals.allowed_excess += discrepancy[0];
-        current_totals.allowed_deficit += discrepancy[1];
+        current_totals.allowed_excess_bytes += discrepancy[0];
+        current_totals.allowed_deficit_bytes += discrepancy[1];
         *previous_totals = *current_totals;
         *is_queued = current_totals.discrepancy(current_totals) != [0; 2] || *allowances != [None; 2];
 
         let mut raise_alarm = |message| {
-            differences.push(Difference {
+            differences.push(UsageDiscrepancy {
                 stream: Some(stream),
-                ..Difference::alarm(ReconciliationCheck::Gateways, self.totals_taken_at, message)
+                ..UsageDiscrepancy::alarm(ReconciliationCheck::Gateways, self.totals_taken_at, message)
             });
         };
         let [excess, deficit] = unexplained_bytes;
@@ -189,10 +192,10 @@ impl ComparisonRound {
         }
     }
 
-    pub fn finish(self, differences: &mut Differences) {
+    pub fn finish(self, differences: &mut RecentDiscrepancies) {
         let causes = [
-            (Exemption::Restore, "the region was restored"),
-            (Exemption::NodeMissing, "some usage reports of a node are missing"),
+            (MismatchExemption::Restore, "the region was restored"),
+            (MismatchExemption::NodeMissing, "some usage reports of a node are missing"),
         ];
         for (exemption, cause) in causes {
             let [excess, deficit] = self.explained_bytes[exemption as usize];
@@ -202,7 +205,7 @@ impl ComparisonRound {
                      stored but not counted as published, and {deficit} bytes were counted as published \
                      but not stored. The stored bytes are billed"
                 );
-                differences.push(Difference::explained(
+                differences.push(UsageDiscrepancy::explained(
                     ReconciliationCheck::Gateways,
                     self.totals_taken_at,
                     message,

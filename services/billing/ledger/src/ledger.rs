@@ -9,7 +9,7 @@ use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
 use crate::events::{FramePosition, LedgerEvent, LedgerWatcher};
-use crate::facts::Facts;
+use crate::facts::BillingHistory;
 use crate::region::RegionLedger;
 
 /// A usage frame from an older incarnation of a region arrived after frames from a newer incarnation.
@@ -47,11 +47,12 @@ pub struct DetailedUsage<'a> {
     pub quantity: Counted,
 }
 
-/// The aggregate of a prefix of `system/usage`. Includes the usage of open windows.
+/// The usage and billing history built from the events of `system/usage` applied so far. Includes usage that is not
+/// final yet.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ledger {
     next_offsets: BTreeMap<Origin, Offset>,
-    facts: Facts,
+    facts: BillingHistory,
     pub(crate) regions: BTreeMap<RegionId, RegionLedger>,
 }
 
@@ -135,7 +136,7 @@ impl Ledger {
     }
 
     /// Returns the billing facts recorded by the catalog.
-    pub fn facts(&self) -> &Facts {
+    pub fn facts(&self) -> &BillingHistory {
         &self.facts
     }
 
@@ -162,7 +163,7 @@ impl Ledger {
         for (&region, region_ledger) in &self.regions {
             let usage_by_meter = region_ledger
                 .accounts
-                .daily_usage(tenant, month, region_ledger.accrual_horizon())
+                .daily_usage(tenant, month, region_ledger.accrued_through())
                 .into_iter()
                 .flatten();
             let usage_by_meter = Meter::ALL
@@ -191,13 +192,13 @@ impl Ledger {
                 region_ledger.streams.for_each_row(
                     tenant,
                     month,
-                    region_ledger.accrual_horizon(),
+                    region_ledger.accrued_through(),
                     &mut push_row,
                 );
             } else {
                 let usage_by_meter = region_ledger
                     .accounts
-                    .daily_usage(tenant, month, region_ledger.accrual_horizon())
+                    .daily_usage(tenant, month, region_ledger.accrued_through())
                     .into_iter()
                     .flatten();
                 for (meter, days) in Meter::ALL.into_iter().zip(usage_by_meter) {

@@ -1,8 +1,9 @@
-//! Aggregates usage frames, decides when windows are sealed, and detects counts that disagree. Does no I/O.
+//! Aggregates usage frames, decides when usage windows are sealed (made final), and detects counts that disagree. Does
+//! no I/O.
 //!
 //! [`Ledger`] consumes the events of the `system/usage` stream. [`Reporter`], [`Reader`] and [`UsageWriter`] turn
-//! counts, readings and the time into the frames to publish. The crate never reads a clock, and the ledger's state
-//! depends only on its cut. See docs/internals/metering.md for the reasons.
+//! gateway counts, shard scans and the time into the frames to publish. The crate never reads a clock, and the ledger's
+//! state depends only on how far each lane has been applied. See docs/internals/metering.md for the reasons.
 
 mod accounts;
 mod boots;
@@ -30,7 +31,7 @@ mod usage_writer;
 pub use events::{
     Adjustment, AdjustmentReason, FramePosition, LedgerEvent, SealedUsage, UsageAdded, UsageSource,
 };
-pub use facts::{CardVersion, Facts};
+pub use facts::{BillingHistory, CardVersion};
 pub use ledger::{DailyUsage, DetailedUsage, Ledger, OutOfOrderError};
 pub use organisations::OrganisationHistory;
 pub use reader::Reader;

@@ -1,14 +1,14 @@
-//! Compares a region's mirrored lanes with the readings of their origins.
+//! Compares a region's mirrored lanes with the usage readings taken in their origin regions.
 //!
-//! The check runs on demand from the marks of both sides, so it does not depend on the order in which frames were
-//! applied. A lagging mirror is not a difference, because its bytes are still in transit.
+//! The check runs on demand from both sides' end offsets and byte totals, so it does not depend on the order in which
+//! frames were applied. A lagging mirror is not a discrepancy, because its bytes are still in transit.
 
 use std::collections::BTreeMap;
 
 use meridian_types::{Offset, RegionId, ShardId};
 
-use crate::differences::{Difference, ReconciliationCheck};
-use crate::facts::Facts;
+use crate::differences::{ReconciliationCheck, UsageDiscrepancy};
+use crate::facts::BillingHistory;
 use crate::lane::{LaneMarks, MIRROR_LEAD_GRACE_MS};
 use crate::region::RegionLedger;
 use crate::time::add_ms;
@@ -17,8 +17,8 @@ use crate::time::add_ms;
 pub(crate) fn compare_mirrors(
     regions: &BTreeMap<RegionId, RegionLedger>,
     region: &RegionLedger,
-    facts: &Facts,
-    emit: &mut dyn FnMut(Difference),
+    facts: &BillingHistory,
+    emit: &mut dyn FnMut(UsageDiscrepancy),
 ) {
     let (local_region, empty_marks) = (region.last_frame.origin.region, LaneMarks::default());
     for (stream_key, stream) in
@@ -29,27 +29,28 @@ pub(crate) fn compare_mirrors(
         {
             let Some(source_region) = regions.get(&origin.region) else { continue };
             let source_stream = source_region.streams.table.get(stream_key);
-            let source = source_stream.and_then(|stream| {
+            let origin_marks = source_stream.and_then(|stream| {
                 let index = stream.lanes.binary_search_by_key(lane, |(lane, _)| *lane).ok()?;
                 Some(&stream.lanes[index].1)
             });
-            let source = source.unwrap_or(&empty_marks);
+            let origin_marks = origin_marks.unwrap_or(&empty_marks);
             if source_stream.is_some_and(|stream| stream.deleted_at.is_some()) {
                 continue;
             }
 
-            let bytes_contradict = (mirror.end_offset <= source.end_offset
-                && mirror.appended_bytes > source.appended_bytes)
-                || (mirror.end_offset >= source.end_offset && mirror.appended_bytes < source.appended_bytes);
+            let bytes_contradict = (mirror.end_offset <= origin_marks.end_offset
+                && mirror.appended_bytes > origin_marks.appended_bytes)
+                || (mirror.end_offset >= origin_marks.end_offset
+                    && mirror.appended_bytes < origin_marks.appended_bytes);
             let read_through =
                 source_region.shard_scanned_through(ShardId { origin: *origin, no: mirror.shard });
             let mut mirror_end_offsets =
                 mirror.checkpoints.into_iter().chain([(mirror.end_offset, mirror.advanced_at)]);
             let end_beyond_origin = mirror_end_offsets.find(|(end, at): &(Offset, _)| {
-                *end > source.end_offset && add_ms(*at, MIRROR_LEAD_GRACE_MS) <= read_through
+                *end > origin_marks.end_offset && add_ms(*at, MIRROR_LEAD_GRACE_MS) <= read_through
             });
             let (at, consequence, alarm) = match end_beyond_origin {
-                _ if bytes_contradict && !mirror.is_estimated && !source.is_estimated => {
+                _ if bytes_contradict && !mirror.is_estimated && !origin_marks.is_estimated => {
                     (mirror.advanced_at, "ingress or transfer is billed incorrectly", true)
                 }
                 Some((_, at)) if origin.is_past(source_region.last_frame.origin) => (
@@ -58,7 +59,9 @@ pub(crate) fn compare_mirrors(
                      are not billed as ingress",
                     false,
                 ),
-                Some((_, at)) => (at, "the mirror's extra bytes are billed as transfer, but not as ingress", true),
+                Some((_, at)) => {
+                    (at, "the mirror's extra bytes are billed as transfer, but not as ingress", true)
+                }
                 None => continue,
             };
             let origin_name = facts.region_label(origin.region);
@@ -66,12 +69,15 @@ pub(crate) fn compare_mirrors(
                 "the mirror of partition {partition} differs from its origin: the mirror has {} bytes up \
                  to offset {}, but origin region {origin_name} has {} bytes up to offset {}; \
                  {consequence}",
-                mirror.appended_bytes, mirror.end_offset, source.appended_bytes, source.end_offset
+                mirror.appended_bytes,
+                mirror.end_offset,
+                origin_marks.appended_bytes,
+                origin_marks.end_offset
             );
-            emit(Difference {
+            emit(UsageDiscrepancy {
                 stream: Some(*stream_key),
                 alarm,
-                ..Difference::alarm(ReconciliationCheck::Regions, at, message)
+                ..UsageDiscrepancy::alarm(ReconciliationCheck::Regions, at, message)
             });
         }
     }

@@ -66,13 +66,13 @@ impl Organisations {
             organisation.tenants.iter().map(|tenant| TenantId(tenant.id)).collect();
         self.release_tenants(fact_time, id, &tenants);
         for &tenant in &tenants {
-            let tenures = self.ownership_periods.entry(tenant).or_default();
-            match tenures.last_mut().filter(|last_period| last_period.ended_at.is_none()) {
+            let periods = self.ownership_periods.entry(tenant).or_default();
+            match periods.last_mut().filter(|last_period| last_period.ended_at.is_none()) {
                 Some(last_period) if last_period.organisation_id == id => continue,
                 Some(last_period) => last_period.ended_at = Some(fact_time),
                 None => {}
             }
-            tenures.push(OwnershipPeriod { organisation_id: id, started_at: fact_time, ended_at: None });
+            periods.push(OwnershipPeriod { organisation_id: id, started_at: fact_time, ended_at: None });
         }
         self.id_by_name.insert(organisation.name.clone(), id);
         let history = self.by_id.entry(id).or_insert_with(|| OrganisationHistory {
@@ -101,19 +101,19 @@ impl Organisations {
             .map(|tenant| TenantId(tenant.id))
             .filter(|tenant| !retained_tenants.contains(tenant))
         {
-            let last_period = self.ownership_periods.get_mut(&tenant).and_then(|tenures| tenures.last_mut());
+            let last_period = self.ownership_periods.get_mut(&tenant).and_then(|periods| periods.last_mut());
             if let Some(last_period) = last_period.filter(|last_period| last_period.organisation_id == id) {
                 last_period.ended_at.get_or_insert(fact_time);
             }
         }
     }
 
-    /// Records that the organisation was invoiced for `month`. Its tenants' days up to then stay assigned to it, so
-    /// that no other organisation is billed for them again.
+    /// Records that the organisation was invoiced for `month`. The invoiced days of each of its tenants stay assigned
+    /// to this organisation, so that no other organisation is billed for them.
     pub fn record_sealed_month(&mut self, fact_time: Timestamp, id: u64, month: Month) {
         let tenants = self.by_id.get(&id).map(|history| history.tenants.clone()).unwrap_or_default();
-        // Include the previous month, because its adjustments are on this invoice and a slow clock may date a tenant's
-        // move in that month.
+        // Include the previous month, because this invoice carries that month's adjustments, and a slow clock may
+        // backdate a tenant's change of organisation into that month.
         for month in [month.previous(), month] {
             for &tenant in &tenants {
                 let owned_days = month
@@ -132,12 +132,12 @@ impl Organisations {
         if let Some((id, _)) = billed_days.find(|(_, days)| days & (1 << day.index_in_month()) != 0) {
             return Some(*id);
         }
-        let tenures = self.ownership_periods.get(&tenant)?;
+        let periods = self.ownership_periods.get(&tenant)?;
         let (start, end) = (day.start(), day.end());
-        let overlaps_day = |tenure: &&OwnershipPeriod| {
-            tenure.started_at < end
-                && (tenure.started_at >= start || tenure.ended_at.is_none_or(|until| until > start))
+        let overlaps_day = |period: &&OwnershipPeriod| {
+            period.started_at < end
+                && (period.started_at >= start || period.ended_at.is_none_or(|until| until > start))
         };
-        tenures.iter().rev().find(overlaps_day).map(|tenure| tenure.organisation_id)
+        periods.iter().rev().find(overlaps_day).map(|period| period.organisation_id)
     }
 }

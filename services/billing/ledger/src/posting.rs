@@ -26,7 +26,7 @@ pub(crate) struct PostingTime {
     pub late_reason: AdjustmentReason,
 }
 
-pub(crate) struct Posting<'a, 'w> {
+pub(crate) struct UsagePosting<'a, 'w> {
     pub frame: FramePosition,
     pub timing: PostingTime,
     /// The day that contains the frame's usage window.
@@ -36,7 +36,7 @@ pub(crate) struct Posting<'a, 'w> {
     pub watcher: &'a mut LedgerWatcher<'w>,
 }
 
-impl<'a, 'w> Posting<'a, 'w> {
+impl<'a, 'w> UsagePosting<'a, 'w> {
     pub fn new(frame: FramePosition, timing: PostingTime, watcher: &'a mut LedgerWatcher<'w>) -> Self {
         Self {
             frame,
@@ -48,7 +48,7 @@ impl<'a, 'w> Posting<'a, 'w> {
         }
     }
 
-    pub fn add_flow(
+    pub fn add_summed_usage(
         &mut self,
         (tenant, stream): (TenantId, Option<StreamId>),
         flow: Flow,
@@ -76,8 +76,8 @@ impl<'a, 'w> Posting<'a, 'w> {
         });
     }
 
-    /// Returns when a change of stored bytes or stream count takes effect. A change reported more than
-    /// [`MAX_CLOCK_JUMP_MS`] before the last sealed window is moved to the end of that window.
+    /// Returns when a change of stored bytes or stream count takes effect. A change dated more than
+    /// [`MAX_CLOCK_JUMP_MS`] before `sealed_through` is moved to `sealed_through`.
     pub fn effective_time(&self, reported_at: Timestamp) -> Timestamp {
         if add_ms(reported_at, MAX_CLOCK_JUMP_MS) < self.timing.sealed_through {
             self.timing.sealed_through
@@ -91,19 +91,19 @@ impl<'a, 'w> Posting<'a, 'w> {
     }
 }
 
-/// Adds `delta` to the last row if it has the same key, or else starts a new row. Checking only the last row suffices
-/// because a tenant's streams are usually adjacent in a frame.
+/// Adds `delta` to the last entry of `rows` if that entry has `key`, or else appends a new entry. Checking only the
+/// last entry suffices because a tenant's streams are usually adjacent in a usage frame.
 fn accumulate<K: Eq, T: AddAssign + Copy + Default, const N: usize>(
     rows: &mut Vec<(K, [T; N])>,
     key: K,
-    index: usize,
+    sum_index: usize,
     delta: T,
 ) {
     match rows.last_mut() {
-        Some((last_key, sums)) if *last_key == key => sums[index] += delta,
+        Some((last_key, sums)) if *last_key == key => sums[sum_index] += delta,
         _ => {
             let mut sums = [T::default(); N];
-            sums[index] = delta;
+            sums[sum_index] = delta;
             rows.push((key, sums));
         }
     }

@@ -10,7 +10,7 @@ use meridian_rating::{Counted, Day, Meter, Month};
 use meridian_types::{RegionId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::facts::Facts;
+use crate::facts::BillingHistory;
 use crate::ledger::Ledger;
 
 const DEFAULT_PAGE_ROWS: u32 = 1_000;
@@ -18,7 +18,7 @@ const MAX_PAGE_ROWS: u32 = 10_000;
 const MAX_RESPONSE_ADJUSTMENTS: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Dimension {
+enum GroupByDimension {
     Organisation,
     Tenant,
     Stream,
@@ -27,7 +27,7 @@ enum Dimension {
     Day,
 }
 
-impl Dimension {
+impl GroupByDimension {
     fn parse(request: &v1::GetUsageRequest) -> Result<Vec<Self>, ApiError> {
         let reject = |message: String| Err(ApiError::new(Reason::InvalidArgument, message));
         let mut dimensions = Vec::new();
@@ -68,7 +68,7 @@ impl Dimension {
     }
 }
 
-/// The dimension values of a piece of usage.
+/// The values by which a usage quantity can be grouped or filtered.
 #[derive(Clone, Copy)]
 struct UsageLabels<'a> {
     organisation: &'a str,
@@ -80,9 +80,9 @@ struct UsageLabels<'a> {
 }
 
 struct UsageQuery<'a> {
-    facts: &'a Facts,
+    facts: &'a BillingHistory,
     request: &'a v1::GetUsageRequest,
-    group_by: Vec<Dimension>,
+    group_by: Vec<GroupByDimension>,
     is_visible: &'a dyn Fn(TenantId, Day) -> bool,
     rows: BTreeMap<Vec<String>, [Counted; 6]>,
 }
@@ -111,19 +111,22 @@ impl<'a> UsageQuery<'a> {
         {
             return;
         }
-        let key = |dimension: &Dimension| match dimension {
-            Dimension::Organisation => labels.organisation.to_owned(),
-            Dimension::Tenant => labels.tenant.to_owned(),
-            Dimension::Stream if labels.stream.is_empty() || self.group_by.contains(&Dimension::Tenant) => {
+        let group_key_for = |dimension: &GroupByDimension| match dimension {
+            GroupByDimension::Organisation => labels.organisation.to_owned(),
+            GroupByDimension::Tenant => labels.tenant.to_owned(),
+            GroupByDimension::Stream
+                if labels.stream.is_empty() || self.group_by.contains(&GroupByDimension::Tenant) =>
+            {
                 labels.stream.to_owned()
             }
             // Prefix the stream with its tenant, because different tenants may have streams with the same name.
-            Dimension::Stream => format!("{}/{}", labels.tenant, labels.stream),
-            Dimension::Region => self.facts.region_label(labels.region),
-            Dimension::Principal => labels.principal.to_owned(),
-            Dimension::Day => labels.day.map(|day| day.to_string()).unwrap_or_default(),
+            GroupByDimension::Stream => format!("{}/{}", labels.tenant, labels.stream),
+            GroupByDimension::Region => self.facts.region_label(labels.region),
+            GroupByDimension::Principal => labels.principal.to_owned(),
+            GroupByDimension::Day => labels.day.map(|day| day.to_string()).unwrap_or_default(),
         };
-        let sum = &mut self.rows.entry(self.group_by.iter().map(key).collect()).or_default()[meter as usize];
+        let sum = &mut self.rows.entry(self.group_by.iter().map(group_key_for).collect()).or_default()
+            [meter as usize];
         *sum = sum.saturating_add(quantity);
     }
 
@@ -147,10 +150,10 @@ impl<'a> UsageQuery<'a> {
             day: None,
         };
 
-        // Usage by stream and principal is stored per month, so it can be shown only if all the month's days are
-        // visible and fall into one row. Otherwise the usage is reported without a stream.
-        let by_organisation = self.group_by.contains(&Dimension::Organisation);
-        if Dimension::needs_detail(&self.group_by, self.request)
+        // Usage by stream and principal is stored per month, not per day. Show it only if the caller may see all the
+        // month's days and they belong to one result row. Otherwise report the usage without a stream.
+        let by_organisation = self.group_by.contains(&GroupByDimension::Organisation);
+        if GroupByDimension::needs_detail(&self.group_by, self.request)
             && let Some(&(_, Some(first_owner))) = days.first()
             && days
                 .iter()
@@ -167,7 +170,7 @@ impl<'a> UsageQuery<'a> {
             }
             return;
         }
-        let by_day = self.group_by.contains(&Dimension::Day);
+        let by_day = self.group_by.contains(&GroupByDimension::Day);
         for run in days.chunk_by(|(_, left), (_, right)| left == right && !by_day) {
             let Some(&(day, Some(owner))) = run.first() else { continue };
             for row in &daily_rows {
@@ -236,7 +239,7 @@ impl Ledger {
         let mut query = UsageQuery {
             facts: self.facts(),
             request,
-            group_by: Dimension::parse(request)?,
+            group_by: GroupByDimension::parse(request)?,
             is_visible,
             rows: BTreeMap::new(),
         };
@@ -259,7 +262,7 @@ impl Ledger {
             .rows
             .into_iter()
             .skip_while(|(keys, _)| !request_token.is_empty() && page_token(keys).as_str() <= request_token);
-        let row = |(keys, sums): (Vec<String>, [Counted; 6])| {
+        let to_usage_row = |(keys, sums): (Vec<String>, [Counted; 6])| {
             let nonzero_meters = Meter::ALL.into_iter().zip(sums).filter(|(_, quantity)| *quantity > 0);
             v1::UsageRow {
                 keys,
@@ -268,7 +271,7 @@ impl Ledger {
                     .collect(),
             }
         };
-        let rows: Vec<_> = remaining_rows.by_ref().take(page_size as usize).map(row).collect();
+        let rows: Vec<_> = remaining_rows.by_ref().take(page_size as usize).map(to_usage_row).collect();
         let next_page_token = remaining_rows
             .next()
             .and(rows.last())

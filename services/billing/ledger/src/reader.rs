@@ -66,8 +66,8 @@ impl Reader {
         let mut changed_lanes: Vec<_> =
             lanes.into_iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0).collect();
         changed_lanes.retain(|lane| {
-            let state = [lane.end, lane.bytes, lane.kept_bytes];
-            self.reported_lanes.insert((lane.stream, lane.partition), state) != Some(state)
+            let lane_counters = [lane.end, lane.bytes, lane.kept_bytes];
+            self.reported_lanes.insert((lane.stream, lane.partition), lane_counters) != Some(lane_counters)
         });
         let previous_scan =
             self.last_scan.replace((now, changed_lanes.len())).map(|(scanned_at, _)| scanned_at);

@@ -7,7 +7,7 @@ use meridian_rating::{Counted, Month};
 use meridian_types::{RegionId, Timestamp};
 use meridian_wire::v1;
 
-use crate::differences::{Difference, ReconciliationCheck};
+use crate::differences::{ReconciliationCheck, UsageDiscrepancy};
 use crate::ledger::Ledger;
 use crate::mirror_check;
 
@@ -67,13 +67,19 @@ impl Ledger {
         alarms
     }
 
-    fn for_each_difference(&self, emit: &mut dyn FnMut(RegionId, Difference)) {
-        // Date no difference before metering began. A difference may have no time if its lane's first frame was
-        // unreadable.
+    fn for_each_difference(&self, emit: &mut dyn FnMut(RegionId, UsageDiscrepancy)) {
+        // Clamp each discrepancy's time to the start of metering, because a discrepancy has no time if its lane's
+        // first frame was unreadable.
         let metering_start = Timestamp(self.facts().metering().map_or(0, |metering| metering.since_ms));
         for (&id, region) in &self.regions {
-            let mut emit = |difference: Difference| {
-                emit(id, Difference { occurred_at: difference.occurred_at.max(metering_start), ..difference })
+            let mut emit = |difference: UsageDiscrepancy| {
+                emit(
+                    id,
+                    UsageDiscrepancy {
+                        occurred_at: difference.occurred_at.max(metering_start),
+                        ..difference
+                    },
+                )
             };
             region.differences.iter().cloned().for_each(&mut emit);
             region.boots.report_differences(region.now(), region.watermark(), &mut emit);
@@ -82,30 +88,35 @@ impl Ledger {
     }
 
     fn reconciled_sums(&self, month: Month) -> Vec<v1::ReconciledSum> {
-        let name = |region| self.facts().region_label(region);
-        let totals = |region| self.regions.get(&region).and_then(|region| region.month_totals.get(&month));
+        let region_name = |region| self.facts().region_label(region);
+        let month_totals_of =
+            |region| self.regions.get(&region).and_then(|region| region.month_totals.get(&month));
         let bytes_read = |reader, writer| {
-            totals(reader).and_then(|totals| totals.bytes_by_origin.get(&writer)).copied().unwrap_or(0)
+            month_totals_of(reader)
+                .and_then(|month_totals_of| month_totals_of.bytes_by_origin.get(&writer))
+                .copied()
+                .unwrap_or(0)
         };
-        let sum = |check: ReconciliationCheck, location, left: (&str, Counted), right: (&str, Counted)| {
-            v1::ReconciledSum {
-                check: check.as_str().to_owned(),
-                place: location,
-                left_name: left.0.to_owned(),
-                left: left.1.to_string(),
-                right_name: right.0.to_owned(),
-                right: right.1.to_string(),
-            }
-        };
+        let build_sum =
+            |check: ReconciliationCheck, location, left: (&str, Counted), right: (&str, Counted)| {
+                v1::ReconciledSum {
+                    check: check.as_str().to_owned(),
+                    place: location,
+                    left_name: left.0.to_owned(),
+                    left: left.1.to_string(),
+                    right_name: right.0.to_owned(),
+                    right: right.1.to_string(),
+                }
+            };
         let mut sums = Vec::new();
         for &region in self.regions.keys() {
             let gateway_total = (
                 "bytes that gateways counted",
-                totals(region).map_or(0, |totals| totals.gateway_ingress_bytes),
+                month_totals_of(region).map_or(0, |month_totals_of| month_totals_of.gateway_ingress_bytes),
             );
-            sums.push(sum(
+            sums.push(build_sum(
                 ReconciliationCheck::Gateways,
-                name(region),
+                region_name(region),
                 gateway_total,
                 ("bytes in the log", bytes_read(region, region)),
             ));
@@ -113,8 +124,8 @@ impl Ledger {
         for &source_region in self.regions.keys() {
             for &mirror_region in self.regions.keys().filter(|mirror_region| **mirror_region != source_region)
             {
-                let location = format!("{} to {}", name(source_region), name(mirror_region));
-                sums.push(sum(
+                let location = format!("{} to {}", region_name(source_region), region_name(mirror_region));
+                sums.push(build_sum(
                     ReconciliationCheck::Regions,
                     location,
                     ("bytes written", bytes_read(source_region, source_region)),

@@ -1,6 +1,7 @@
-//! Applies one region's usage frames, deciding when their usage is recorded and in which accounts.
+//! Applies one region's usage frames, deciding at what time and for which tenants their usage is recorded.
 //!
-//! It never consults other regions or the facts, because those may have been read to a different point.
+//! This code never consults other regions or the billing history, because their lanes may have been read to a different
+//! point.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,12 +11,12 @@ use meridian_wire::v1;
 
 use crate::accounts::Accounts;
 use crate::boots::{BootTracker, ReportArrival};
-use crate::differences::{Difference, Differences, ReconciliationCheck};
+use crate::differences::{RecentDiscrepancies, ReconciliationCheck, UsageDiscrepancy};
 use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher};
-use crate::gateway_check::{Exemption, GatewayCheck};
-use crate::posting::{Posting, PostingTime};
+use crate::gateway_check::{GatewayCheck, MismatchExemption};
+use crate::posting::{PostingTime, UsagePosting};
 use crate::region_clock::{ClockVerdict, RegionClock};
-use crate::streams::{ShardScan, Streams};
+use crate::streams::{ShardScan, UsageByStream};
 use crate::time::{DAY_MS, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, WindowGrid, add_ms, format_utc, frame_time};
 
 /// Number of months for which per-stream usage is kept, counted back from the last sealed usage window.
@@ -54,13 +55,13 @@ pub(crate) struct MonthTotals {
 pub(crate) struct RegionLedger {
     pub last_frame: FramePosition,
     pub accounts: Accounts,
-    pub streams: Streams,
+    pub streams: UsageByStream,
     pub boots: BootTracker,
     pub month_totals: BTreeMap<Month, MonthTotals>,
-    pub differences: Differences,
+    pub differences: RecentDiscrepancies,
     /// The number of the last billing fact whose stream creations and deletions have been applied.
     pub last_lifecycle_fact: u64,
-    /// The `through_ms` of the last seal frame, even if that frame's time was rejected.
+    /// The time up to which the last seal frame asked to finalise usage, even if that frame's clock was not trusted.
     pub reported_through: Timestamp,
     clock: RegionClock,
     /// The time up to which each shard has been fully scanned.
@@ -72,9 +73,9 @@ pub(crate) struct RegionLedger {
     gateway_check: GatewayCheck,
     /// The time of the first seal frame after the region was last restored, or `u64::MAX` until that frame arrives.
     restored_at: Option<Timestamp>,
-    /// When a lane that predates metering was last scanned for the first time. Its existing bytes are not billed as
-    /// ingress.
-    baseline_at: Option<Timestamp>,
+    /// The most recent time at which a lane older than metering had its first scan. Bytes found in such a scan are not
+    /// billed as ingress.
+    baseline_scan_at: Option<Timestamp>,
     /// The time of the last warning about each node's clock.
     clock_warnings: BTreeMap<NodeId, Timestamp>,
 }
@@ -83,7 +84,7 @@ impl RegionLedger {
     pub fn advance_to(&mut self, frame: FramePosition) {
         if frame.origin != self.last_frame.origin && frame.origin.incarnation > Incarnation(1) {
             self.restored_at = Some(Timestamp(u64::MAX));
-            self.gateway_check.add_exemption(Exemption::Restore);
+            self.gateway_check.add_exemption(MismatchExemption::Restore);
         }
         self.last_frame = frame;
     }
@@ -95,7 +96,7 @@ impl RegionLedger {
              stream system/usage (incarnation {})",
             origin.incarnation
         );
-        self.differences.push(Difference::alarm(ReconciliationCheck::Reports, self.now(), message));
+        self.differences.push(UsageDiscrepancy::alarm(ReconciliationCheck::Reports, self.now(), message));
     }
 
     pub fn apply_counts(
@@ -136,11 +137,11 @@ impl RegionLedger {
         }
         self.parked_frames.push_back((self.last_frame, timed_frame, frame_bytes));
         self.parked_bytes += frame_bytes;
-        self.unpark(MAX_PARKED_BYTES, watcher);
+        self.post_parked_frames(MAX_PARKED_BYTES, watcher);
     }
 
     /// Records the usage of the oldest set-aside frames until at most `max_parked_bytes` remain.
-    fn unpark(&mut self, max_parked_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
+    fn post_parked_frames(&mut self, max_parked_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
         while self.parked_bytes > max_parked_bytes
             && let Some((frame, timed_frame, frame_bytes)) = self.parked_frames.pop_front()
         {
@@ -160,20 +161,20 @@ impl RegionLedger {
         if let Some(reason) = timing.redated_reason {
             self.warn_wrong_clock(node, at, reason);
         }
-        let latest_allowed = if timing.redated_reason.is_some() {
+        let max_allowed_time = if timing.redated_reason.is_some() {
             timing.level_change_at
         } else {
             self.clock.max_frame_time()
         };
-        // If the node's clock is wrong, treat the frame as complete up to the present.
+        // If the node's clock is wrong, assume that the frame covers usage up to the region's current time.
         let clamp_through = |ms| {
             if ms != 0 && timing.redated_reason.is_some() {
-                latest_allowed
+                max_allowed_time
             } else {
-                frame_time(ms).min(latest_allowed)
+                frame_time(ms).min(max_allowed_time)
             }
         };
-        let mut posting = Posting::new(frame, timing, watcher);
+        let mut posting = UsagePosting::new(frame, timing, watcher);
         match timed_frame {
             TimedFrame::Counts(report) => {
                 self.post_report(report, clamp_through(report.through_ms), &mut posting)
@@ -181,52 +182,63 @@ impl RegionLedger {
             TimedFrame::Readings(shard, readings) => {
                 self.post_readings(*shard, readings, &mut posting);
                 if readings.through_ms != 0 {
-                    let through = self.shard_scan_times.entry(*shard).or_default();
+                    let scanned_through = self.shard_scan_times.entry(*shard).or_default();
                     // Cap the shard's scan time, so that progress reported by a fast clock is discarded once the clock
                     // is corrected.
-                    *through = clamp_through(readings.through_ms).max(*through).min(latest_allowed);
+                    *scanned_through =
+                        clamp_through(readings.through_ms).max(*scanned_through).min(max_allowed_time);
                 }
             }
         }
-        self.accounts.post(posting);
+        self.accounts.record_posting(posting);
     }
 
-    fn post_report(&mut self, report: &v1::NodeCounts, through: Timestamp, posting: &mut Posting<'_, '_>) {
+    fn post_report(
+        &mut self,
+        report: &v1::NodeCounts,
+        through: Timestamp,
+        posting: &mut UsagePosting<'_, '_>,
+    ) {
         let window = posting.timing.window_start;
         let predates_restore = self.restored_at.is_some_and(|at| window <= at);
         let Some(arrival) = self.boots.record_report(report, through, self.now(), predates_restore) else {
             return;
         };
         match arrival {
-            ReportArrival::Seamless => {}
+            ReportArrival::NoLoss => {}
             ReportArrival::NewNode => {
-                self.gateway_check.add_exemption(Exemption::Start);
+                self.gateway_check.add_exemption(MismatchExemption::MeteringStart);
                 if report.boot > 1 {
-                    self.gateway_check.add_exemption(Exemption::EarlierBoots);
+                    self.gateway_check.add_exemption(MismatchExemption::EarlierBoots);
                 }
             }
-            ReportArrival::AfterKill => self.gateway_check.add_exemption(Exemption::NodeMissing),
+            ReportArrival::AfterKill => self.gateway_check.add_exemption(MismatchExemption::NodeMissing),
         }
-        // Excuse mismatches from a report dated before a restore or a first scan, because it may count bytes that the
-        // log lost or that predate metering.
+        // Excuse gateway-to-log mismatches if the report predates a restore or a lane's first scan. Such a report may
+        // count bytes that the restore lost or that predate metering.
         if predates_restore {
-            self.gateway_check.add_exemption(Exemption::Restore);
+            self.gateway_check.add_exemption(MismatchExemption::Restore);
         }
-        if self.baseline_at.is_some_and(|at| window <= at) {
-            self.gateway_check.add_exemption(Exemption::Start);
+        if self.baseline_scan_at.is_some_and(|at| window <= at) {
+            self.gateway_check.add_exemption(MismatchExemption::MeteringStart);
         }
         self.month_totals.entry(posting.day.month()).or_default().gateway_ingress_bytes +=
             self.streams.apply_report(report, posting);
     }
 
-    fn post_readings(&mut self, shard: ShardId, readings: &v1::ShardReadings, posting: &mut Posting<'_, '_>) {
+    fn post_readings(
+        &mut self,
+        shard: ShardId,
+        readings: &v1::ShardReadings,
+        posting: &mut UsagePosting<'_, '_>,
+    ) {
         let scan_version = (posting.frame.origin.incarnation, Seq(readings.seq));
         let scan =
             ShardScan { shard, scan_version, is_first_scan: !self.shard_scan_times.contains_key(&shard) };
         let is_local = shard.origin.region == posting.frame.origin.region;
         if is_local && scan.is_first_scan && readings.lanes.iter().any(|lane| lane.predates) {
-            self.baseline_at = Some(posting.timing.level_change_at);
-            self.gateway_check.add_exemption(Exemption::Start);
+            self.baseline_scan_at = Some(posting.timing.level_change_at);
+            self.gateway_check.add_exemption(MismatchExemption::MeteringStart);
         }
         let lanes = readings.lanes.iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0);
         let bytes: Counted =
@@ -242,7 +254,8 @@ impl RegionLedger {
         }
     }
 
-    /// Decides the time and usage window in which to record a frame that reports `window` and time `at`.
+    /// Decides the time and usage window in which to record a frame's usage. Implausible times are replaced with the
+    /// current time.
     fn timing_for(&mut self, window_start: Timestamp, level_change_at: Timestamp) -> PostingTime {
         let redated_reason = if !self.clock.try_admit(level_change_at) {
             Some(AdjustmentReason::ClockAhead)
@@ -275,18 +288,22 @@ impl RegionLedger {
 
     /// Records a difference for a wrong clock, at most once a day per node.
     fn warn_wrong_clock(&mut self, node: NodeId, reported_value: Timestamp, reason: AdjustmentReason) {
-        let present = self.clock.current_time();
-        if self.clock_warnings.get(&node).is_none_or(|warned_at| warned_at.0.abs_diff(present.0) >= DAY_MS) {
-            self.clock_warnings.insert(node, present);
+        let current_time = self.clock.current_time();
+        if self
+            .clock_warnings
+            .get(&node)
+            .is_none_or(|warned_at| warned_at.0.abs_diff(current_time.0) >= DAY_MS)
+        {
+            self.clock_warnings.insert(node, current_time);
             let message = format!(
                 "{reason}: node {node} reported the time {} when the cluster's time was {}. The node's \
                  usage is recorded at the time of arrival. Correct the node's clock",
                 format_utc(reported_value),
-                format_utc(present)
+                format_utc(current_time)
             );
-            self.differences.push(Difference {
+            self.differences.push(UsageDiscrepancy {
                 node: Some(node),
-                ..Difference::explained(ReconciliationCheck::Reports, present, message)
+                ..UsageDiscrepancy::explained(ReconciliationCheck::Reports, current_time, message)
             });
         }
     }
@@ -303,13 +320,13 @@ impl RegionLedger {
         };
         let Some(earliest_time) = metered_events().map(|event| frame_time(event.at_ms)).min() else { return };
         let mut posting =
-            Posting::new(self.last_frame, self.timing_for(earliest_time, earliest_time), watcher);
+            UsagePosting::new(self.last_frame, self.timing_for(earliest_time, earliest_time), watcher);
         for event in metered_events() {
-            let at = frame_time(event.at_ms);
-            let at = self.timing_for(at, at).level_change_at;
-            self.streams.apply_lifecycle(event, at, &mut posting);
+            let event_time = frame_time(event.at_ms);
+            let event_time = self.timing_for(event_time, event_time).level_change_at;
+            self.streams.apply_lifecycle(event, event_time, &mut posting);
         }
-        self.accounts.post(posting);
+        self.accounts.record_posting(posting);
     }
 
     pub fn apply_seal(&mut self, seal: &v1::WindowSeal, watcher: &mut LedgerWatcher<'_>) {
@@ -321,16 +338,18 @@ impl RegionLedger {
         };
         self.accounts.window_grid = Some(windows);
         self.reported_through = frame_time(seal.through_ms);
-        let present = frame_time(if seal.present_ms == 0 { seal.through_ms } else { seal.present_ms });
+        let current_time = frame_time(if seal.present_ms == 0 { seal.through_ms } else { seal.present_ms });
         let (previous_time, was_ahead) = (self.clock.current_time(), self.is_sealed_ahead());
-        let verdict = self.clock.observe_seal(present);
-        let problem = if verdict == ClockVerdict::Jumped {
+        let clock_verdict = self.clock.observe_seal(current_time);
+        let problem = if clock_verdict == ClockVerdict::Jumped {
             Some(
                 "Usage is not finalised (sealed) until the clocks are corrected, or until they have run \
                  on the new time for a week",
             )
         } else if self.is_sealed_ahead() && !was_ahead {
-            Some("As a result, usage windows were sealed too early, and their usage is recorded as adjustments")
+            Some(
+                "As a result, usage windows were sealed too early, and their usage is recorded as adjustments",
+            )
         } else {
             None
         };
@@ -338,26 +357,26 @@ impl RegionLedger {
             let message = format!(
                 "the clocks of most nodes jumped from {} to {}. {consequence}",
                 format_utc(previous_time),
-                format_utc(present)
+                format_utc(current_time)
             );
-            self.differences.push(Difference::alarm(
+            self.differences.push(UsageDiscrepancy::alarm(
                 ReconciliationCheck::Reports,
                 self.clock.current_time(),
                 message,
             ));
         }
-        self.unpark(0, watcher);
-        if verdict != ClockVerdict::Accepted {
+        self.post_parked_frames(0, watcher);
+        if clock_verdict != ClockVerdict::Accepted {
             return;
         }
-        self.restored_at = self.restored_at.map(|at| at.min(present));
-        if !self.accounts.seal(self.last_frame, self.reported_through.min(present), watcher) {
+        self.restored_at = self.restored_at.map(|at| at.min(current_time));
+        if !self.accounts.seal(self.last_frame, self.reported_through.min(current_time), watcher) {
             return;
         }
 
         let through = self.accounts.sealed_through;
-        if self.boots.mark_missed(through) || seal.nodes_missing {
-            self.gateway_check.add_exemption(Exemption::NodeMissing);
+        if self.boots.mark_missed_seal(through) || seal.nodes_missing {
+            self.gateway_check.add_exemption(MismatchExemption::NodeMissing);
         }
         if !seal.shards_missing
             && let Some(round) = self.gateway_check.start_round(through, self.clock.latest_frame_time())
@@ -393,15 +412,15 @@ impl RegionLedger {
     }
 
     /// Returns the time up to which storage and stream usage has accrued.
-    pub fn accrual_horizon(&self) -> Timestamp {
-        self.accounts.accrual_horizon(self.now())
+    pub fn accrued_through(&self) -> Timestamp {
+        self.accounts.accrued_through(self.now())
     }
 
     pub fn report_accruing(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
-        self.accounts.report_accruing(self.last_frame, self.accrual_horizon(), watcher);
+        self.accounts.report_accruing(self.last_frame, self.accrued_through(), watcher);
     }
 
-    pub fn reported_present(&self) -> Option<Timestamp> {
+    pub fn last_seal_time(&self) -> Option<Timestamp> {
         self.clock.last_seal_time
     }
 

@@ -1,4 +1,4 @@
-//! Derives a region's current time from its usage lane alone.
+//! Derives a region's current time only from the timestamps in its usage frames.
 
 use meridian_types::Timestamp;
 
@@ -59,29 +59,29 @@ impl RegionClock {
         is_admitted
     }
 
-    pub fn observe_seal(&mut self, present: Timestamp) -> ClockVerdict {
+    pub fn observe_seal(&mut self, seal_time: Timestamp) -> ClockVerdict {
         let is_continuous = self
             .last_seal_time
-            .replace(present)
-            .is_some_and(|previous_time| previous_time.0.abs_diff(present.0) <= DAY_MS);
-        if self.accepted_time.is_some() && present > add_ms(self.highest_accepted_time, MAX_CLOCK_JUMP_MS) {
+            .replace(seal_time)
+            .is_some_and(|previous_time| previous_time.0.abs_diff(seal_time.0) <= DAY_MS);
+        if self.accepted_time.is_some() && seal_time > add_ms(self.highest_accepted_time, MAX_CLOCK_JUMP_MS) {
             match self.unconfirmed_jump_time.filter(|_| is_continuous) {
-                Some(jump_time) if present >= add_ms(jump_time, JUMP_CONFIRMATION_MS) => {}
+                Some(jump_time) if seal_time >= add_ms(jump_time, JUMP_CONFIRMATION_MS) => {}
                 Some(_) => return ClockVerdict::StillAhead,
                 None => {
-                    self.unconfirmed_jump_time = Some(present);
+                    self.unconfirmed_jump_time = Some(seal_time);
                     return ClockVerdict::Jumped;
                 }
             }
         }
-        self.accept(present);
+        self.accept(seal_time);
         ClockVerdict::Accepted
     }
 
-    fn accept(&mut self, present: Timestamp) {
-        self.accepted_time = Some(present);
-        self.highest_accepted_time = self.highest_accepted_time.max(present);
-        self.latest_frame_time = present;
+    fn accept(&mut self, seal_time: Timestamp) {
+        self.accepted_time = Some(seal_time);
+        self.highest_accepted_time = self.highest_accepted_time.max(seal_time);
+        self.latest_frame_time = seal_time;
         self.unconfirmed_jump_time = None;
     }
 }

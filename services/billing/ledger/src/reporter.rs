@@ -38,7 +38,7 @@ pub struct UsageCounts {
 }
 
 type UsageKey = (TenantId, Option<StreamId>, Option<String>);
-/// Ingress bytes, doubtful bytes, egress bytes and requests, by tenant, stream and principal.
+/// Ingress bytes, bytes with an unknown publish outcome, egress bytes and requests, by tenant, stream and principal.
 type CountsByKey = BTreeMap<UsageKey, [u64; 4]>;
 
 fn add(rows: &mut CountsByKey, key: UsageKey, counts: [u64; 4]) {
@@ -104,14 +104,14 @@ impl Reporter {
     /// meantime.
     pub fn due_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
         let now = now.max(self.metering_start);
-        let through = self.counted_through.unwrap_or(now);
+        let counted_through = self.counted_through.unwrap_or(now);
         let is_due = self.last_report.is_none_or(|(reported_at, previous_through)| {
             let interval = self.window_grid.scaled_interval_ms(self.pending_rows(), 5 * MINUTE_MS);
-            self.window_grid.start_of(through) != self.window_grid.start_of(previous_through)
+            self.window_grid.start_of(counted_through) != self.window_grid.start_of(previous_through)
                 || (!self.pending_counts.is_empty()
                     && (now < reported_at || now >= add_ms(reported_at, interval)))
         });
-        if is_due { self.build_reports(now, through, false) } else { Vec::new() }
+        if is_due { self.build_reports(now, counted_through, false) } else { Vec::new() }
     }
 
     /// Returns all remaining counts when the node stops.
@@ -124,9 +124,16 @@ impl Reporter {
         self.pending_counts.values().map(CountsByKey::len).sum()
     }
 
-    fn build_reports(&mut self, now: Timestamp, through: Timestamp, is_final: bool) -> Vec<v1::UsageFrame> {
-        let previous_through =
-            self.last_report.replace((now, through)).map_or(0, |(_, previous_through)| previous_through.0);
+    fn build_reports(
+        &mut self,
+        now: Timestamp,
+        counted_through: Timestamp,
+        is_final: bool,
+    ) -> Vec<v1::UsageFrame> {
+        let previous_through = self
+            .last_report
+            .replace((now, counted_through))
+            .map_or(0, |(_, previous_through)| previous_through.0);
         let mut reports = Vec::new();
         for (window, rows) in std::mem::take(&mut self.pending_counts) {
             let mut rows = rows.into_iter().peekable();
@@ -136,11 +143,12 @@ impl Reporter {
                 reports.push(report);
             }
         }
-        // Only the last report advances `through_ms`, because the period is not fully reported until then.
+        // Only the last report of the series advances `through_ms`, because the usage is incomplete without that
+        // report.
         let report = reports
             .pop()
             .unwrap_or_else(|| self.new_report(self.window_grid.start_of(now), now, previous_through));
-        reports.push(v1::NodeCounts { through_ms: through.0, last: is_final, ..report });
+        reports.push(v1::NodeCounts { through_ms: counted_through.0, last: is_final, ..report });
         reports.into_iter().map(|report| v1::UsageFrame { frame: Some(Frame::Counts(report)) }).collect()
     }
 

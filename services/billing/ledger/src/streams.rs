@@ -1,5 +1,5 @@
-//! A region's usage by stream: lane marks, stream lifetimes and monthly totals by principal. Every change is also
-//! posted to the accounts.
+//! A region's usage by stream: lane end offsets and sizes, stream lifetimes, and monthly totals by principal. Every
+//! change is also added to the tenant's totals.
 
 use std::collections::BTreeSet;
 use std::ops::RangeBounds;
@@ -11,12 +11,12 @@ use meridian_types::{
 };
 use meridian_wire::v1;
 
-use crate::differences::Differences;
+use crate::differences::RecentDiscrepancies;
 use crate::events::UsageSource;
 use crate::gateway_check::{ComparisonRound, IngressBalance};
 use crate::id_map::IdMap;
 use crate::lane::{LaneMarks, ScanVersion};
-use crate::posting::Posting;
+use crate::posting::UsagePosting;
 use crate::sums::{Flow, Level, LevelChanges, entry};
 use crate::time::SECOND_MS;
 
@@ -53,25 +53,28 @@ pub(crate) struct StreamUsage {
 }
 
 impl StreamUsage {
-    /// Sets a lane's stored bytes from `at`, or from its previous change if that is later.
+    /// Sets a lane's stored bytes. The change takes effect at `change_time`, but never before the lane's previous
+    /// change.
     fn set_stored_bytes(
         &mut self,
         tenant: TenantId,
         lane: (Origin, Partition),
         stored_bytes: u64,
-        at: Timestamp,
-        posting: &mut Posting<'_, '_>,
+        change_time: Timestamp,
+        posting: &mut UsagePosting<'_, '_>,
     ) {
         let marks = entry(&mut self.lanes, lane);
         let change_bytes = i128::from(stored_bytes) - i128::from(marks.stored_bytes);
         if change_bytes != 0 {
-            let at = posting
-                .effective_time(at)
+            let change_time = posting
+                .effective_time(change_time)
                 .max(marks.stored_changed_at)
                 .max(self.created_at.unwrap_or_default());
-            (marks.stored_bytes, marks.stored_changed_at) = (stored_bytes, at);
-            entry(&mut self.months, Month::of(at)).storage_changes.add(LevelChanges::new(change_bytes, at));
-            posting.add_level_change(tenant, Level::Storage, change_bytes, at);
+            (marks.stored_bytes, marks.stored_changed_at) = (stored_bytes, change_time);
+            entry(&mut self.months, Month::of(change_time))
+                .storage_changes
+                .add(LevelChanges::new(change_bytes, change_time));
+            posting.add_level_change(tenant, Level::Storage, change_bytes, change_time);
         }
     }
 
@@ -86,13 +89,13 @@ impl StreamUsage {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct StreamTable {
     rows: Vec<StreamUsage>,
-    indexes: IdMap<StreamKey, usize>,
+    index_by_key: IdMap<StreamKey, usize>,
     keys: BTreeSet<StreamKey>,
 }
 
 impl StreamTable {
     fn entry(&mut self, key: StreamKey) -> &mut StreamUsage {
-        let index = *self.indexes.entry(key).or_insert(self.rows.len());
+        let index = *self.index_by_key.entry(key).or_insert(self.rows.len());
         if index == self.rows.len() {
             self.keys.insert(key);
             self.rows.push(StreamUsage::default());
@@ -101,7 +104,7 @@ impl StreamTable {
     }
 
     pub fn get(&self, key: &StreamKey) -> Option<&StreamUsage> {
-        self.rows.get(*self.indexes.get(key)?)
+        self.rows.get(*self.index_by_key.get(key)?)
     }
 
     pub fn range(
@@ -122,7 +125,7 @@ pub(crate) struct ShardScan {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Streams {
+pub(crate) struct UsageByStream {
     pub table: StreamTable,
     /// The streams whose gateway and log ingress totals must be compared in the next check.
     check_queue: Vec<StreamKey>,
@@ -131,33 +134,34 @@ pub(crate) struct Streams {
     oldest_detail_month: Option<Month>,
 }
 
-impl Streams {
+impl UsageByStream {
     /// Applies a report that has not been counted yet. Returns its ingress bytes.
-    pub fn apply_report(&mut self, report: &v1::NodeCounts, posting: &mut Posting<'_, '_>) -> Counted {
+    pub fn apply_report(&mut self, report: &v1::NodeCounts, posting: &mut UsagePosting<'_, '_>) -> Counted {
         let source =
             UsageSource::Report { node: NodeId(report.node), boot: Boot(report.boot), number: report.number };
         let principal_names: Vec<Arc<str>> = report.principals.iter().map(|name| self.intern(name)).collect();
-        let mut ingress = 0;
+        let mut total_ingress_bytes = 0;
         for row in report.rows.iter().filter(|row| row.tenant != TenantId::SYSTEM.0) {
             let key = (TenantId(row.tenant), StreamId(row.stream));
             let stream = self.table.entry(key);
             let name =
                 (row.principal as usize).checked_sub(1).and_then(|index| principal_names.get(index)).cloned();
-            let share = entry(&mut entry(&mut stream.months, posting.day.month()).usage_by_principal, name);
-            share.ingress_bytes += Counted::from(row.ingress_bytes);
-            share.egress_bytes += Counted::from(row.egress_bytes);
-            share.requests += Counted::from(row.requests);
-            posting.add_flow(split_key(key), Flow::Egress, row.egress_bytes, source);
-            posting.add_flow(split_key(key), Flow::Requests, row.requests, source);
+            let principal_usage =
+                entry(&mut entry(&mut stream.months, posting.day.month()).usage_by_principal, name);
+            principal_usage.ingress_bytes += Counted::from(row.ingress_bytes);
+            principal_usage.egress_bytes += Counted::from(row.egress_bytes);
+            principal_usage.requests += Counted::from(row.requests);
+            posting.add_summed_usage(split_key(key), Flow::Egress, row.egress_bytes, source);
+            posting.add_summed_usage(split_key(key), Flow::Requests, row.requests, source);
 
             stream.ingress_balance.current_totals.gateway_bytes += Counted::from(row.ingress_bytes);
-            stream.ingress_balance.current_totals.allowed_excess += Counted::from(row.doubtful_bytes);
+            stream.ingress_balance.current_totals.allowed_excess_bytes += Counted::from(row.doubtful_bytes);
             if row.ingress_bytes > 0 {
                 stream.queue_check(key, &mut self.check_queue);
             }
-            ingress += Counted::from(row.ingress_bytes);
+            total_ingress_bytes += Counted::from(row.ingress_bytes);
         }
-        ingress
+        total_ingress_bytes
     }
 
     fn intern(&mut self, name: &str) -> Arc<str> {
@@ -173,12 +177,12 @@ impl Streams {
         &mut self,
         scan: ShardScan,
         reading: &v1::LaneReading,
-        posting: &mut Posting<'_, '_>,
+        posting: &mut UsagePosting<'_, '_>,
     ) -> u64 {
         let key = (TenantId(reading.tenant), StreamId(reading.stream));
         let (origin, partition) = (scan.shard.origin, Partition(reading.partition));
         let stream = self.table.entry(key);
-        let is_new = stream.lanes.binary_search_by_key(&(origin, partition), |(lane, _)| *lane).is_err();
+        let is_new_lane = stream.lanes.binary_search_by_key(&(origin, partition), |(lane, _)| *lane).is_err();
         let marks = entry(&mut stream.lanes, (origin, partition));
         marks.shard = scan.shard.no;
         let source =
@@ -195,7 +199,7 @@ impl Streams {
             );
         }
         stream.ingress_balance.predates_metering |= reading.predates;
-        if new_bytes == 0 || (is_new && scan.is_first_scan && reading.predates) {
+        if new_bytes == 0 || (is_new_lane && scan.is_first_scan && reading.predates) {
             return 0;
         }
 
@@ -203,23 +207,28 @@ impl Streams {
         if origin.region != posting.frame.origin.region {
             let fetched_bytes = new_bytes - unfetched_bytes;
             month.transfer_bytes += Counted::from(fetched_bytes);
-            posting.add_flow(split_key(key), Flow::Transfer, fetched_bytes, source);
+            posting.add_summed_usage(split_key(key), Flow::Transfer, fetched_bytes, source);
             return fetched_bytes;
         }
         month.ingress_bytes += Counted::from(new_bytes);
-        posting.add_flow(split_key(key), Flow::Ingress, new_bytes, source);
+        posting.add_summed_usage(split_key(key), Flow::Ingress, new_bytes, source);
         stream.ingress_balance.current_totals.logged_bytes += Counted::from(new_bytes);
         // Allow the log to exceed the gateway count by bytes recovered from an earlier incarnation, because the node
         // that counted them may no longer exist.
         if origin != posting.frame.origin {
-            stream.ingress_balance.current_totals.allowed_excess += Counted::from(new_bytes);
+            stream.ingress_balance.current_totals.allowed_excess_bytes += Counted::from(new_bytes);
         }
         stream.queue_check(key, &mut self.check_queue);
         new_bytes
     }
 
     /// Applies a stream's creation or deletion. Events may arrive in any order and repeatedly.
-    pub fn apply_lifecycle(&mut self, event: &v1::StreamLife, at: Timestamp, posting: &mut Posting<'_, '_>) {
+    pub fn apply_lifecycle(
+        &mut self,
+        event: &v1::StreamLife,
+        at: Timestamp,
+        posting: &mut UsagePosting<'_, '_>,
+    ) {
         let tenant = TenantId(event.tenant);
         let stream = self.table.entry((tenant, StreamId(event.stream)));
         let at = posting.effective_time(at);
@@ -253,7 +262,7 @@ impl Streams {
         &mut self,
         region: RegionId,
         mut round: ComparisonRound,
-        differences: &mut Differences,
+        differences: &mut RecentDiscrepancies,
     ) {
         let table = &mut self.table;
         self.check_queue.retain(|key| {
@@ -285,21 +294,21 @@ impl Streams {
         }
     }
 
-    /// Calls `row` for a tenant's usage in `month`, by stream, principal and meter.
+    /// Calls `emit_row` with a tenant's usage in `month` for each stream, principal and meter.
     pub fn for_each_row<'a>(
         &'a self,
         tenant: TenantId,
         month: Month,
-        horizon: Timestamp,
-        row: &mut impl FnMut(Option<StreamId>, Option<&'a str>, Meter, Counted),
+        accrued_through: Timestamp,
+        emit_row: &mut impl FnMut(Option<StreamId>, Option<&'a str>, Meter, Counted),
     ) {
-        let (from, until) = (month.start(), month.end().min(horizon));
+        let (from, until) = (month.start(), month.end().min(accrued_through));
         for (key, stream) in self.table.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX))) {
             let (_, id) = split_key(*key);
             if let Some(created_at) = stream.created_at {
                 let lifetime_ms =
                     stream.deleted_at.unwrap_or(until).min(until).0.saturating_sub(created_at.max(from).0);
-                row(id, None, Meter::Streams, Counted::from(lifetime_ms / SECOND_MS));
+                emit_row(id, None, Meter::Streams, Counted::from(lifetime_ms / SECOND_MS));
             }
             let later_months =
                 &stream.months[stream.months.partition_point(|(entry_month, _)| *entry_month < month)..];
@@ -314,7 +323,7 @@ impl Streams {
                 .first()
                 .filter(|(first_month, _)| *first_month == month)
                 .map(|(_, month_usage)| month_usage);
-            row(
+            emit_row(
                 id,
                 None,
                 Meter::Storage,
@@ -325,32 +334,34 @@ impl Streams {
                 ),
             );
             let Some(month_usage) = month_usage else { continue };
-            row(id, None, Meter::Transfer, month_usage.transfer_bytes);
+            emit_row(id, None, Meter::Transfer, month_usage.transfer_bytes);
 
             // The log decides the ingress billed, and gateway counts only divide it among principals. If the counts
             // exceed the log, every share is scaled down equally.
             let gateway_ingress = month_usage
                 .usage_by_principal
                 .iter()
-                .map(|(_, share)| share.ingress_bytes)
+                .map(|(_, principal_usage)| principal_usage.ingress_bytes)
                 .sum::<Counted>()
                 .max(month_usage.ingress_bytes)
                 .max(1);
             let mut unattributed_bytes = month_usage.ingress_bytes;
-            for (name, share) in &month_usage.usage_by_principal {
+            for (name, principal_usage) in &month_usage.usage_by_principal {
                 let name = name.as_deref();
                 if name.is_some() {
-                    let part = share
+                    let principal_ingress_bytes = principal_usage
                         .ingress_bytes
                         .checked_mul(month_usage.ingress_bytes)
-                        .map_or(share.ingress_bytes, |part| part / gateway_ingress);
-                    row(id, name, Meter::Ingress, part.min(unattributed_bytes));
-                    unattributed_bytes = unattributed_bytes.saturating_sub(part);
+                        .map_or(principal_usage.ingress_bytes, |principal_ingress_bytes| {
+                            principal_ingress_bytes / gateway_ingress
+                        });
+                    emit_row(id, name, Meter::Ingress, principal_ingress_bytes.min(unattributed_bytes));
+                    unattributed_bytes = unattributed_bytes.saturating_sub(principal_ingress_bytes);
                 }
-                row(id, name, Meter::Egress, share.egress_bytes);
-                row(id, name, Meter::Requests, share.requests);
+                emit_row(id, name, Meter::Egress, principal_usage.egress_bytes);
+                emit_row(id, name, Meter::Requests, principal_usage.requests);
             }
-            row(id, None, Meter::Ingress, unattributed_bytes);
+            emit_row(id, None, Meter::Ingress, unattributed_bytes);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The two kinds of usage: flows, which are summed, and levels, which are integrated over time.
+//! The two kinds of usage: flows, such as ingress bytes, which are summed, and levels, such as stored bytes, which are
+//! integrated over time.
 
 use meridian_rating::{Counted, Meter};
 use meridian_types::Timestamp;
@@ -84,7 +85,8 @@ impl UsageSums {
         self.levels.iter_mut().zip(other.levels).for_each(|(changes, delta)| changes.add(delta));
     }
 
-    /// Returns the usage between `from` and `until`, and advances `levels` from the start of that interval to its end.
+    /// Returns the usage between `from` and `until`. `levels` holds the stored bytes and stream count at `from`, and is
+    /// updated to their values at `until`.
     pub fn usage_between(
         &self,
         levels: &mut [i128; 2],

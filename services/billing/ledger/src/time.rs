@@ -57,35 +57,35 @@ impl WindowGrid {
         self.0
     }
 
-    /// Returns the start of the window that contains `time`.
+    /// Returns the start of the usage window that contains `time`.
     pub fn start_of(self, time: Timestamp) -> Timestamp {
         Timestamp(time.0 / self.0 * self.0)
     }
 
-    /// Returns the reporting interval for a node or shard with few rows.
+    /// Returns the shortest interval between the usage reports of a node or shard.
     pub fn report_interval_ms(self) -> u64 {
         (self.0 / 2).min(10 * SECOND_MS)
     }
 
-    /// Returns how long to wait after a report of `rows` rows. Reporting is limited to 20 rows a second, because the
-    /// usage stream is retained forever.
+    /// Returns how long to wait after a usage report with `rows` entries. Reporting is limited to 20 entries a second,
+    /// because the usage stream is retained forever.
     pub fn scaled_interval_ms(self, rows: usize, max_ms: u64) -> u64 {
         (rows as u64).saturating_mul(SECOND_MS / 20).min(max_ms).max(self.report_interval_ms())
     }
 
     /// Returns how long after a usage window ends it may be sealed despite missing reports.
-    pub fn grace_ms(self) -> u64 {
+    pub fn seal_grace_ms(self) -> u64 {
         (5 * self.0).clamp(10 * SECOND_MS, 5 * MINUTE_MS)
     }
 
-    /// Returns the window for usage counted between `previous` and `now`. Just after a boundary this is the preceding
-    /// window, so a scan right after midnight counts towards the previous day.
+    /// Returns the start of the usage window for usage counted between `previous_count_time` and `now`. Just after a
+    /// window boundary this is the preceding window, so a scan right after midnight counts towards the previous day.
     pub fn window_for_counts(self, previous_count_time: Timestamp, now: Timestamp) -> Timestamp {
-        let window = self.start_of(now);
-        if previous_count_time < window && now.0 - window.0 <= self.report_interval_ms() {
-            sub_ms(window, self.0)
+        let window_start = self.start_of(now);
+        if previous_count_time < window_start && now.0 - window_start.0 <= self.report_interval_ms() {
+            sub_ms(window_start, self.0)
         } else {
-            window
+            window_start
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Decides which frames the leader of a region's `system/usage` lane writes: facts, stream creations and deletions, and
-//! seals.
+//! Decides which frames the leader of a region's `system/usage` lane writes: billing facts from the catalog, stream
+//! creations and deletions, and the seal frames that finalise usage windows.
 //!
 //! Progress is read back from the ledger, so a frame whose publish failed is produced again, and duplicates are
 //! harmless. A window is never sealed based on the local clock alone.
@@ -12,7 +12,7 @@ use meridian_types::{NodeId, Origin, ShardId, Timestamp};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use crate::facts::Facts;
+use crate::facts::BillingHistory;
 use crate::ledger::Ledger;
 use crate::region::RegionLedger;
 use crate::time::{DAY_MS, MAX_CLOCK_LEAD_MS, MINUTE_MS, SECOND_MS, WindowGrid, add_ms, sub_ms};
@@ -37,9 +37,9 @@ pub struct UsageWriterView {
     pub nodes: Vec<NodeId>,
     /// The region's own and mirrored shards, all of which are expected to send readings.
     pub shards: Vec<ShardId>,
-    /// The facts that the catalog still retains, ordered by number.
+    /// The billing change records that the catalog still retains, ordered by number.
     pub pending_facts: Vec<Arc<v1::BillingFact>>,
-    /// The number of the catalog's last fact.
+    /// The number of the catalog's newest billing change record.
     pub last_fact_number: u64,
     /// The monotonic time since this writer started.
     pub elapsed: Duration,
@@ -72,10 +72,10 @@ impl UsageWriter {
         let seal = self.next_seal(region, view, now);
         // Write the seal frame first, because it carries the current time against which stream creation and deletion
         // times are checked.
-        let has_present = seal.is_some() || region.reported_present().is_some();
+        let has_seal_time = seal.is_some() || region.last_seal_time().is_some();
         let mut frames: Vec<Frame> = seal.map(Frame::Seal).into_iter().collect();
         frames.extend(fact_frames(ledger.facts(), &view.pending_facts).into_iter().map(Frame::Facts));
-        if has_present {
+        if has_seal_time {
             frames.extend(
                 lifecycle_frames(ledger.facts(), view, region.last_lifecycle_fact)
                     .into_iter()
@@ -91,70 +91,74 @@ impl UsageWriter {
         view: &UsageWriterView,
         now: Timestamp,
     ) -> Option<v1::WindowSeal> {
-        let windows = WindowGrid::new(view.metering.window_ms).unwrap_or_default();
+        let window_grid = WindowGrid::new(view.metering.window_ms).unwrap_or_default();
         let elapsed_ms = u64::try_from(view.elapsed.as_millis()).unwrap_or(u64::MAX);
-        let present = self.estimate_present(region, view, now, elapsed_ms, windows)?;
+        let current_time = self.estimate_current_time(region, view, now, elapsed_ms, window_grid)?;
         let has_jumped = |(previous, previous_elapsed): (Timestamp, u64)| {
-            add_ms(previous, elapsed_ms.saturating_sub(previous_elapsed)).0.abs_diff(present.0)
+            add_ms(previous, elapsed_ms.saturating_sub(previous_elapsed)).0.abs_diff(current_time.0)
                 > MAX_CLOCK_LEAD_MS
         };
-        if self.last_step.replace((present, elapsed_ms)).is_none_or(has_jumped) {
+        if self.last_step.replace((current_time, elapsed_ms)).is_none_or(has_jumped) {
             self.steady_since_ms = elapsed_ms;
         }
 
         let any_node_stopped = view.nodes.iter().any(|node| region.boots.has_stopped(*node));
         let running_nodes = view.nodes.iter().filter(|node| !region.boots.has_stopped(**node));
         let nodes_reported_through =
-            running_nodes.map(|node| region.boots.reported_through(*node)).min().unwrap_or(present);
-        let shards_scanned_through =
-            view.shards.iter().map(|shard| region.shard_scanned_through(*shard)).min().unwrap_or(present);
+            running_nodes.map(|node| region.boots.reported_through(*node)).min().unwrap_or(current_time);
+        let shards_scanned_through = view
+            .shards
+            .iter()
+            .map(|shard| region.shard_scanned_through(*shard))
+            .min()
+            .unwrap_or(current_time);
         let shards_scanned_through = if region.last_lifecycle_fact < view.last_fact_number {
             Timestamp(0)
         } else {
             shards_scanned_through
         };
-        let mut through = nodes_reported_through.min(shards_scanned_through).min(present);
-        // The grace period starts when this writer could first receive reports, because every node has a backlog after
-        // an outage.
-        if elapsed_ms.saturating_sub(self.steady_since_ms) >= windows.grace_ms() {
-            through = through.max(sub_ms(present, windows.grace_ms()));
-        } else if region.watermark().0 > 0 && through > add_ms(region.watermark(), DAY_MS) {
-            // Do not seal more than a day ahead until the clock has been steady, so that a brief clock error cannot
-            // seal whole months.
-            through = region.watermark();
+        let mut seal_through = nodes_reported_through.min(shards_scanned_through).min(current_time);
+        // Count the grace period for late reports from when this writer could first receive them, because every node
+        // has a backlog after an outage.
+        if elapsed_ms.saturating_sub(self.steady_since_ms) >= window_grid.seal_grace_ms() {
+            seal_through = seal_through.max(sub_ms(current_time, window_grid.seal_grace_ms()));
+        } else if region.watermark().0 > 0 && seal_through > add_ms(region.watermark(), DAY_MS) {
+            // Until the clock has been steady, do not finalise more than a day of usage at once. Otherwise a brief
+            // clock error could finalise whole months.
+            seal_through = region.watermark();
         }
-        let through = windows.start_of(through);
+        let seal_through = window_grid.start_of(seal_through);
 
-        let is_due = region.reported_present().is_none_or(|last_present| {
+        let is_due = region.last_seal_time().is_none_or(|last_present| {
             let interval = if region.has_parked_frames() { SECOND_MS } else { MINUTE_MS };
-            through > region.reported_through || last_present.0.abs_diff(present.0) >= interval
+            seal_through > region.reported_through || last_present.0.abs_diff(current_time.0) >= interval
         });
         is_due.then(|| v1::WindowSeal {
-            through_ms: through.0,
-            present_ms: present.0,
-            window_length_ms: windows.length_ms(),
-            nodes_missing: any_node_stopped || nodes_reported_through < through,
-            shards_missing: shards_scanned_through < through,
+            through_ms: seal_through.0,
+            present_ms: current_time.0,
+            window_length_ms: window_grid.length_ms(),
+            nodes_missing: any_node_stopped || nodes_reported_through < seal_through,
+            shards_missing: shards_scanned_through < seal_through,
         })
     }
 
     /// Returns the time that a majority of node clocks have reached. Returns `None` while that is uncertain, for at
     /// most one grace period.
-    fn estimate_present(
+    fn estimate_current_time(
         &mut self,
         region: &RegionLedger,
         view: &UsageWriterView,
         now: Timestamp,
         elapsed_ms: u64,
-        windows: WindowGrid,
+        window_grid: WindowGrid,
     ) -> Option<Timestamp> {
         self.node_clocks.retain(|node, _| view.nodes.contains(node));
-        let mut clocks = vec![now.max(Timestamp(view.metering.since_ms))];
+        let mut clock_times = vec![now.max(Timestamp(view.metering.since_ms))];
         for &node in view.nodes.iter().filter(|node| **node != view.node) {
             let Some(reported_time) = region.boots.clock(node) else { continue };
             // Start from the last seal frame's time if it is later, because a report sent before this writer started
             // may be a whole usage window old.
-            let estimated_time = reported_time.max(region.reported_present().unwrap_or_default());
+            let estimated_time = reported_time.max(region.last_seal_time().unwrap_or_default());
             let sample = self.node_clocks.entry(node).or_insert(ClockSample {
                 reported_time,
                 estimated_time,
@@ -164,22 +168,27 @@ impl UsageWriter {
                 *sample =
                     ClockSample { reported_time, estimated_time: reported_time, sampled_at_ms: elapsed_ms };
             }
-            clocks.push(add_ms(sample.estimated_time, elapsed_ms.saturating_sub(sample.sampled_at_ms)));
+            clock_times.push(add_ms(sample.estimated_time, elapsed_ms.saturating_sub(sample.sampled_at_ms)));
         }
-        clocks.sort_unstable();
-        let present = clocks[(clocks.len() - 1) / 2];
+        clock_times.sort_unstable();
+        let current_time = clock_times[(clock_times.len() - 1) / 2];
         // Distrust the estimate if the local clock is far ahead of it, because the region may have been down and fresh
         // reports may be in flight.
-        let is_reliable = 2 * clocks.len() > view.nodes.len() && now <= add_ms(present, MAX_CLOCK_LEAD_MS);
-        (is_reliable || elapsed_ms >= windows.grace_ms()).then_some(present)
+        let is_reliable =
+            2 * clock_times.len() > view.nodes.len() && now <= add_ms(current_time, MAX_CLOCK_LEAD_MS);
+        (is_reliable || elapsed_ms >= window_grid.seal_grace_ms()).then_some(current_time)
     }
 }
 
-/// Packs the facts that have not reached this region on any lane into frames.
-fn fact_frames(recorded_facts: &Facts, outbox: &[Arc<v1::BillingFact>]) -> Vec<v1::BillingFacts> {
+/// Packs the catalog's pending billing facts into frames, skipping those that this region has already received on any
+/// lane.
+fn fact_frames(
+    recorded_facts: &BillingHistory,
+    pending_facts: &[Arc<v1::BillingFact>],
+) -> Vec<v1::BillingFacts> {
     let mut frames: Vec<v1::BillingFacts> = Vec::new();
     let mut frame_bytes = 0;
-    for fact in outbox.iter().filter(|fact| !recorded_facts.contains(fact.number)) {
+    for fact in pending_facts.iter().filter(|fact| !recorded_facts.contains(fact.number)) {
         let fact_bytes = fact.encoded_len() + 5;
         let is_full = frames.len() == MAX_FRAMES_PER_STEP;
         match frames.last_mut() {
@@ -197,11 +206,16 @@ fn fact_frames(recorded_facts: &Facts, outbox: &[Arc<v1::BillingFact>]) -> Vec<v
     frames
 }
 
-/// Packs the stream creations and deletions of the facts after `written_through` into frames. Times are clamped to the
-/// region's creation.
-fn lifecycle_frames(facts: &Facts, view: &UsageWriterView, written_through: u64) -> Vec<v1::StreamLives> {
-    let Some(metered_since) =
-        facts.region_metered_since(view.origin.region).filter(|_| facts.applied_through() > written_through)
+/// Builds frames of the stream creations and deletions whose billing fact number is above `written_through`. Times
+/// before the region's creation are clamped to it.
+fn lifecycle_frames(
+    facts: &BillingHistory,
+    view: &UsageWriterView,
+    written_through: u64,
+) -> Vec<v1::StreamLives> {
+    let Some(metered_since) = facts
+        .region_metered_since(view.origin.region)
+        .filter(|_| facts.last_applied_number() > written_through)
     else {
         return Vec::new();
     };
@@ -210,9 +224,9 @@ fn lifecycle_frames(facts: &Facts, view: &UsageWriterView, written_through: u64)
     loop {
         let (chunk, later_events) =
             remaining_events.split_at(remaining_events.len().min(MAX_LIFECYCLE_FRAME_RECORDS));
-        // Count a fact as written only once all its events are, because deleting a tenant may delete more streams than
-        // fit in a frame.
-        let through_fact = later_events.first().map_or(facts.applied_through(), |(fact, _)| fact - 1);
+        // A billing fact counts as written only once all its stream events are written. One fact, such as a tenant's
+        // deletion, may delete more streams than fit in a frame.
+        let through_fact = later_events.first().map_or(facts.last_applied_number(), |(fact, _)| fact - 1);
         let lifecycle_records =
             chunk.iter().map(|(_, life)| v1::StreamLife { at_ms: life.at_ms.max(metered_since.0), ..*life });
         frames.push(v1::StreamLives { after_fact, through_fact, lives: lifecycle_records.collect() });

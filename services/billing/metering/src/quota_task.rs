@@ -45,37 +45,43 @@ struct QuotaSharingState {
 }
 
 /// Keeps this node's quota table up to date. Never returns.
-pub async fn run_quota_sync(meter: UsageMeter) {
-    tokio::join!(Box::pin(run_quota_sharing(&meter)), Box::pin(run_ledger_polling(&meter)));
+pub async fn run_quota_sync(usage_meter: UsageMeter) {
+    tokio::join!(Box::pin(run_quota_sharing(&usage_meter)), Box::pin(run_ledger_polling(&usage_meter)));
 }
 
-async fn run_quota_sharing(meter: &UsageMeter) {
+async fn run_quota_sharing(usage_meter: &UsageMeter) {
     let (mut catalog_changes, mut applied_version, mut sharing) =
-        (meter.catalog().watch_applied(), None, QuotaSharingState::default());
+        (usage_meter.catalog().watch_applied(), None, QuotaSharingState::default());
     let mut ticker = interval(REPORT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let state = meter.catalog().state();
+        let state = usage_meter.catalog().state();
         let current_version = Some(state.billing().quota_version());
         if std::mem::replace(&mut applied_version, current_version) != current_version {
-            apply_quotas(meter, &state);
-            share_quotas(meter, &mut sharing);
+            apply_quotas(usage_meter, &state);
+            share_quotas(usage_meter, &mut sharing);
         }
         drop(state);
         tokio::select! {
             Ok(()) = catalog_changes.changed() => {}
-            _ = ticker.tick(), if !meter.gateway().quota_table().is_empty() => share_quotas(meter, &mut sharing),
+            _ = ticker.tick(), if !usage_meter.gateway().quota_table().is_empty() => share_quotas(usage_meter, &mut sharing),
             else => return,
         }
     }
 }
 
 /// Replaces the active quotas with those of the catalog.
-fn apply_quotas(meter: &UsageMeter, state: &Catalog) {
-    let (table, metrics) = (meter.gateway().quota_table(), meter.metrics());
+fn apply_quotas(usage_meter: &UsageMeter, state: &Catalog) {
+    let (table, metrics) = (usage_meter.gateway().quota_table(), usage_meter.metrics());
     let (previous, now) = (table.accounts(), table.now());
     let account = |subject: &str, quota: &v1::Quota, previous: Option<&Arc<Account>>| {
-        Arc::new(Account::new(subject, quota, previous.map(Arc::as_ref), meter.gateway().budgets(), now))
+        Arc::new(Account::new(
+            subject,
+            quota,
+            previous.map(Arc::as_ref),
+            usage_meter.gateway().budgets(),
+            now,
+        ))
     };
     let tenants = state.billing().tenant_quotas().map(|(id, quota)| {
         (id, account(&format!("tenant:{}", quota.tenant), quota, previous.tenants.get(&id)))
@@ -97,7 +103,7 @@ fn apply_quotas(meter: &UsageMeter, state: &Catalog) {
         }
     }
     // Remove the rejection counters of stream and partition limits separately, because the catalog enforces those
-    // limits and they have no allowance here.
+    // limits and they are not in this node's quota table.
     for (id, account) in &previous.tenants {
         let now = state.billing().tenant_quota(*id).map(|quota| (quota.streams, quota.partitions));
         let (streams, partitions) = now.unwrap_or_default();
@@ -107,18 +113,21 @@ fn apply_quotas(meter: &UsageMeter, state: &Catalog) {
             }
         }
     }
-    set_usage_gauges(meter, &accounts);
+    set_usage_gauges(usage_meter, &accounts);
 }
 
 /// Computes this node's share of each limit, and reports its demand to the other nodes.
-fn share_quotas(meter: &UsageMeter, sharing: &mut QuotaSharingState) {
-    let (table, self_id, local_region) =
-        (meter.gateway().quota_table(), meter.local_node().node, meter.host().local_origin().region);
+fn share_quotas(usage_meter: &UsageMeter, sharing: &mut QuotaSharingState) {
+    let (table, self_id, local_region) = (
+        usage_meter.gateway().quota_table(),
+        usage_meter.local_node().node,
+        usage_meter.host().local_origin().region,
+    );
     let (accounts, peer_demands, now) = (table.accounts(), table.peer_demands(), table.now());
     let elapsed = now.saturating_sub(std::mem::replace(&mut sharing.last_shared_at, now));
-    let state = meter.catalog().state();
+    let state = usage_meter.catalog().state();
     let peers = state.nodes().filter(|node| node.region == local_region).map(|node| node.id);
-    let peers: Vec<NodeId> = peers.filter(|id| *id != self_id && meter.region().is_live(*id)).collect();
+    let peers: Vec<NodeId> = peers.filter(|id| *id != self_id && usage_meter.region().is_live(*id)).collect();
     let mut demands = Vec::new();
     for allowance in accounts.allowances() {
         let (mut other_demands, mut local_index) = (Vec::new(), 0);
@@ -133,19 +142,19 @@ fn share_quotas(meter: &UsageMeter, sharing: &mut QuotaSharingState) {
         let update = allowance.refresh(&peer_state, now, elapsed);
         demands.extend(update.demand);
         if update.limited_count > 0 || !update.throttled_time.is_zero() {
-            let (metrics, label) = (meter.metrics(), quota_label(allowance));
+            let (metrics, label) = (usage_meter.metrics(), quota_label(allowance));
             metrics.quota_limited.get_or_create(&label).inc_by(update.limited_count);
             metrics.quota_waited_seconds.get_or_create(&label).inc_by(update.throttled_time.as_secs_f64());
         }
     }
     if std::mem::replace(&mut sharing.has_reported_demand, !demands.is_empty()) || sharing.has_reported_demand
     {
-        broadcast_demands(meter, &peers, demands, sharing);
+        broadcast_demands(usage_meter, &peers, demands, sharing);
     }
 }
 
 fn broadcast_demands(
-    meter: &UsageMeter,
+    usage_meter: &UsageMeter,
     peers: &[NodeId],
     mut demands: Vec<v1::QuotaDemand>,
     sharing: &mut QuotaSharingState,
@@ -157,9 +166,9 @@ fn broadcast_demands(
     sharing.report_tasks.retain(|_, task| !task.is_finished());
     for &node in peers {
         sharing.report_tasks.entry(node).or_insert_with(|| {
-            let (meter, demands) = (meter.clone(), demands.clone());
+            let (usage_meter, demands) = (usage_meter.clone(), demands.clone());
             tokio::spawn(async move {
-                if let Err(error) = meter.reads().peers().report_demand(node, demands).await {
+                if let Err(error) = usage_meter.reads().peers().report_demand(node, demands).await {
                     tracing::debug!(%node, ?error, "failed to send quota usage to a node");
                 }
             })
@@ -167,21 +176,24 @@ fn broadcast_demands(
     }
 }
 
-async fn run_ledger_polling(meter: &UsageMeter) {
+async fn run_ledger_polling(usage_meter: &UsageMeter) {
     loop {
         sleep(LEDGER_POLL_INTERVAL).await;
-        let accounts = meter.gateway().quota_table().accounts();
+        let accounts = usage_meter.gateway().quota_table().accounts();
         if !accounts.is_empty() {
             // If the ledger cannot be read, the previous usage values stay in effect.
-            let _ = sync_ledger_usage(meter, &accounts).await.inspect_err(|error| {
+            let _ = sync_ledger_usage(usage_meter, &accounts).await.inspect_err(|error| {
                 tracing::debug!(%error, "failed to read the tenants' stored and mirrored bytes");
             });
-            set_usage_gauges(meter, &meter.gateway().quota_table().accounts());
+            set_usage_gauges(usage_meter, &usage_meter.gateway().quota_table().accounts());
         }
     }
 }
 
-async fn sync_ledger_usage(meter: &UsageMeter, accounts: &Accounts) -> Result<(), meridian_wire::ApiError> {
+async fn sync_ledger_usage(
+    usage_meter: &UsageMeter,
+    accounts: &Accounts,
+) -> Result<(), meridian_wire::ApiError> {
     let mut allowances: Vec<(TenantId, Arc<Allowance>)> = Vec::new();
     for (tenant, account) in &accounts.tenants {
         let limits =
@@ -191,8 +203,8 @@ async fn sync_ledger_usage(meter: &UsageMeter, accounts: &Accounts) -> Result<()
     if allowances.is_empty() {
         return Ok(());
     }
-    let (region, month) = (meter.host().local_origin().region, Month::of(meter.clock().now()));
-    meter
+    let (region, month) = (usage_meter.host().local_origin().region, Month::of(usage_meter.clock().now()));
+    usage_meter
         .with_fresh_ledger(move |ledger| {
             for (tenant, allowance) in allowances {
                 allowance.set_ledger_usage(match allowance.kind {
@@ -205,14 +217,17 @@ async fn sync_ledger_usage(meter: &UsageMeter, accounts: &Accounts) -> Result<()
 }
 
 /// Sets the gauges of the limits with the highest usage.
-fn set_usage_gauges(meter: &UsageMeter, accounts: &Accounts) {
-    let ratio = |allowance: &Allowance| match (allowance.status().used?, allowance.limit) {
+fn set_usage_gauges(usage_meter: &UsageMeter, accounts: &Accounts) {
+    let usage_ratio = |allowance: &Allowance| match (allowance.status().used?, allowance.limit) {
         (_, 0) => Some(1.0),
         (used, limit) => Some(used as f64 / limit as f64),
     };
-    let mut ratios: Vec<_> = accounts.allowances().filter_map(|entry| Some((entry, ratio(entry)?))).collect();
+    let mut ratios: Vec<_> =
+        accounts.allowances().filter_map(|entry| Some((entry, usage_ratio(entry)?))).collect();
     ratios.sort_by(|left, right| right.1.total_cmp(&left.1));
-    let series =
-        ratios.into_iter().take(MAX_QUOTA_GAUGES).map(|(allowance, ratio)| (quota_label(allowance), ratio));
-    meter.metrics().quota_used_ratio.set(series.collect());
+    let series = ratios
+        .into_iter()
+        .take(MAX_QUOTA_GAUGES)
+        .map(|(allowance, usage_ratio)| (quota_label(allowance), usage_ratio));
+    usage_meter.metrics().quota_used_ratio.set(series.collect());
 }

@@ -30,7 +30,7 @@ pub enum DateError {
     #[error("invalid date {0:?}: expected YYYY-MM-DD from 1970 onwards, such as 2026-03-31")]
     Day(String),
     /// The day is out of range for its month.
-    #[error("invalid day {day}: {month} has {} days", month.length())]
+    #[error("invalid day {day}: {month} has {} days", month.day_count())]
     NoSuchDay { month: Month, day: u32 },
 }
 
@@ -66,12 +66,12 @@ impl Month {
     }
 
     /// Returns the number of days in the month.
-    pub fn length(self) -> usize {
+    pub fn day_count(self) -> usize {
         (self.next().days_since_epoch() - self.days_since_epoch()) as usize
     }
 
     pub fn days(self) -> impl DoubleEndedIterator<Item = Day> + Clone {
-        (0..self.length() as u8).map(move |index_in_month| Day { month: self, index_in_month })
+        (0..self.day_count() as u8).map(move |index_in_month| Day { month: self, index_in_month })
     }
 
     pub fn first_day(self) -> Day {
@@ -79,10 +79,11 @@ impl Month {
     }
 
     pub fn last_day(self) -> Day {
-        Day { month: self, index_in_month: self.length() as u8 - 1 }
+        Day { month: self, index_in_month: self.day_count() as u8 - 1 }
     }
 
-    /// The number of days from 1970 to the start of the month. Months after `LAST`, which serve only as exclusive bounds, have 31 days.
+    /// Returns the number of days from 1970 to the start of the month. A month after `LAST` serves only as an exclusive
+    /// bound, and is counted as 31 days.
     fn days_since_epoch(self) -> u64 {
         let month = self.0.min(Self::LAST.0);
         let first_of_month = date((FIRST_YEAR + month / 12) as i16, (month % 12 + 1) as i8, 1);
@@ -132,7 +133,7 @@ impl Day {
     }
 }
 
-/// Parses a number of exactly `count` digits.
+/// Parses a number of exactly `digit_count` digits.
 fn parse_digits(text: &str, digit_count: usize) -> Option<u32> {
     (text.len() == digit_count && text.bytes().all(|byte| byte.is_ascii_digit()))
         .then(|| text.parse().ok())?
@@ -154,9 +155,9 @@ impl FromStr for Day {
     type Err = DateError;
 
     fn from_str(text: &str) -> Result<Self, DateError> {
-        let parts =
+        let month_and_day =
             text.rsplit_once('-').and_then(|(month, day)| Some((month.parse().ok()?, parse_digits(day, 2)?)));
-        let (month, day): (Month, u32) = parts.ok_or_else(|| DateError::Day(text.to_owned()))?;
+        let (month, day): (Month, u32) = month_and_day.ok_or_else(|| DateError::Day(text.to_owned()))?;
         let valid_day = day.checked_sub(1).and_then(|index| month.days().nth(index as usize));
         valid_day.ok_or(DateError::NoSuchDay { month, day })
     }

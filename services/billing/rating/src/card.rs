@@ -104,39 +104,44 @@ impl Card {
             .filter(|period| period.first_day <= day)
     }
 
-    /// Rejects `new` if it would change the charges of `billed` or an earlier month. Days that had no prices may gain
-    /// some, because late usage on those days could not be billed otherwise.
-    pub fn check_unchanged_through(&self, new: &Self, billed: Month) -> Result<(), CardError> {
-        let (last_billed_day, first_open_day) = (billed.last_day(), billed.next().first_day());
+    /// Rejects `new_card` if it would change the charges of any month up to `last_billed_month`. Adding prices to
+    /// unpriced days is allowed, because late usage on those days could not be billed otherwise.
+    pub fn check_unchanged_through(
+        &self,
+        new_card: &Self,
+        last_billed_month: Month,
+    ) -> Result<(), CardError> {
+        let (last_billed_day, first_open_day) =
+            (last_billed_month.last_day(), last_billed_month.next().first_day());
         let reject = |description: String, remedy: String| {
             Err(CardError::new(format!(
-                "cannot change the rate card for billed months (through {billed}): {description}; {remedy}"
+                "cannot change the rate card for billed months (through {last_billed_month}): {description}; {remedy}"
             )))
         };
-        if self.currency != new.currency {
-            let description = format!("the currency changes from {} to {}", self.currency, new.currency);
+        if self.currency != new_card.currency {
+            let description = format!("the currency changes from {} to {}", self.currency, new_card.currency);
             return reject(description, "create a separate rate card for the new currency".to_owned());
         }
 
-        let boundaries = self
+        let period_boundaries = self
             .periods
             .iter()
-            .chain(&new.periods)
+            .chain(&new_card.periods)
             .flat_map(|entry| [entry.first_day, entry.last_day.next()]);
-        let describe_change = |day: Day| match (self.period(day), new.period(day)) {
+        let describe_change = |day: Day| match (self.period(day), new_card.period(day)) {
             (Some(_), None) => Some("the prices are removed".to_owned()),
-            (old, Some(new))
-                if old.map_or(FixedPoint::ZERO, |old| old.monthly_minimum) != new.monthly_minimum =>
+            (old, Some(new_card))
+                if old.map_or(FixedPoint::ZERO, |old| old.monthly_minimum) != new_card.monthly_minimum =>
             {
                 Some("the monthly minimum changes".to_owned())
             }
-            (Some(old), Some(new)) => Meter::ALL
+            (Some(old), Some(new_card)) => Meter::ALL
                 .into_iter()
-                .find(|&meter| old.prices[meter as usize] != new.prices[meter as usize])
+                .find(|&meter| old.prices[meter as usize] != new_card.prices[meter as usize])
                 .map(|meter| format!("the price of {meter} changes")),
             (None, _) => None,
         };
-        if let Some((day, description)) = boundaries
+        if let Some((day, description)) = period_boundaries
             .filter(|day| *day <= last_billed_day)
             .filter_map(|day| Some((day, describe_change(day)?)))
             .min()
@@ -150,7 +155,7 @@ impl Card {
         let ended_commitments = |card: &Self| {
             card.commitments.iter().filter(|entry| entry.last_day <= last_billed_day).cloned().collect()
         };
-        if let Some(name) = first_difference(ended_commitments(self), ended_commitments(new)) {
+        if let Some(name) = first_difference(ended_commitments(self), ended_commitments(new_card)) {
             return reject(format!("commitment {name:?} changes"), "leave it unchanged".to_owned());
         }
         let started_credits = |card: &Self| {
@@ -159,7 +164,7 @@ impl Card {
                 .map(|entry| DatedAmount { last_day: entry.last_day.min(last_billed_day), ..entry.clone() })
                 .collect()
         };
-        if let Some(name) = first_difference(started_credits(self), started_credits(new)) {
+        if let Some(name) = first_difference(started_credits(self), started_credits(new_card)) {
             let remedy =
                 format!("leave it unchanged, and add another credit with `from = {first_open_day}` or later");
             return reject(format!("credit {name:?} changes"), remedy);
@@ -169,7 +174,10 @@ impl Card {
 }
 
 /// Returns the name of the first entry that is not in both lists.
-fn first_difference(old: Vec<DatedAmount>, new: Vec<DatedAmount>) -> Option<String> {
-    let unmatched_entry = old.iter().chain(&new).find(|entry| !(old.contains(entry) && new.contains(entry)));
+fn first_difference(old_entries: Vec<DatedAmount>, new_entries: Vec<DatedAmount>) -> Option<String> {
+    let unmatched_entry = old_entries
+        .iter()
+        .chain(&new_entries)
+        .find(|entry| !(old_entries.contains(entry) && new_entries.contains(entry)));
     unmatched_entry.map(|entry| entry.name.clone())
 }

@@ -78,7 +78,7 @@ impl FixedPoint {
     pub(crate) const ZERO: Self = Self(0);
 
     /// Multiplies by `size`, rounding down. Saturates on overflow, which gives a threshold that usage never reaches.
-    pub(crate) fn times(self, size: u128) -> u128 {
+    pub(crate) fn mul_floor(self, size: u128) -> u128 {
         scaled(self.0, size, FIXED_POINT_ONE)
     }
 }
@@ -101,8 +101,8 @@ impl fmt::Display for FixedPoint {
 }
 
 /// Formats `whole.fraction` without trailing zeros.
-pub(crate) fn format_decimal(whole: u128, fraction: u128, places: u32) -> String {
-    let text = format!("{whole}.{fraction:0width$}", width = places as usize);
+pub(crate) fn format_decimal(whole: u128, fraction: u128, decimal_places: u32) -> String {
+    let text = format!("{whole}.{fraction:0width$}", width = decimal_places as usize);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
@@ -136,11 +136,11 @@ pub(crate) fn mul_div(a: u128, b: u128, divisor: u128) -> Option<(u128, u128)> {
     Some((quotient, remainder))
 }
 
-/// An unrounded sum of money: `units + remainder / divisor`, in units of 10⁻¹⁸.
+/// An unrounded sum of money: `whole_units + remainder / divisor`, in units of 10⁻¹⁸.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExactSum {
     /// The whole part of the sum, in units of 10⁻¹⁸. `None` after an overflow.
-    units: Option<u128>,
+    whole_units: Option<u128>,
     remainder: u128,
     divisor: u128,
 }
@@ -148,12 +148,12 @@ pub(crate) struct ExactSum {
 impl ExactSum {
     /// Creates a zero sum for prices that are quoted per `divisor` base units of a meter.
     pub(crate) fn with_divisor(divisor: u128) -> Self {
-        Self { units: Some(0), remainder: 0, divisor }
+        Self { whole_units: Some(0), remainder: 0, divisor }
     }
 
     /// Adds `price × count / divisor`.
     pub(crate) fn add_fraction(&mut self, price: FixedPoint, count: u128) {
-        self.units = self.units.zip(mul_div(price.0, count, self.divisor)).and_then(
+        self.whole_units = self.whole_units.zip(mul_div(price.0, count, self.divisor)).and_then(
             |(units, (quotient, leftover))| {
                 let remainder = self.remainder + leftover;
                 self.remainder = remainder % self.divisor;
@@ -164,12 +164,12 @@ impl ExactSum {
 
     /// Adds `price × times`.
     pub(crate) fn add_multiple(&mut self, price: FixedPoint, times: u128) {
-        self.units = self.units.and_then(|units| units.checked_add(price.0.checked_mul(times)?));
+        self.whole_units = self.whole_units.and_then(|units| units.checked_add(price.0.checked_mul(times)?));
     }
 
     /// Rounds half to even, to units of 10^-`decimals`. This is the only place where money is rounded.
     pub(crate) fn rounded(self, decimals: u32) -> Option<i128> {
-        let (units, minor_unit_size) = (self.units?, 10u128.pow(MAX_DIGITS_PER_SIDE - decimals));
+        let (units, minor_unit_size) = (self.whole_units?, 10u128.pow(MAX_DIGITS_PER_SIDE - decimals));
         let (minor_units, leftover) = (units / minor_unit_size, units % minor_unit_size);
         let round_up = leftover > minor_unit_size / 2
             || (leftover == minor_unit_size / 2 && (self.remainder > 0 || minor_units % 2 == 1));

@@ -22,6 +22,8 @@ pub use exact::{AmountError, parse_amount, scaled};
 pub use meter::{Counted, Meter, MeterError};
 pub use money::{Amount, split};
 pub use parser::MAX_CARD_BYTES;
-pub use rate::{CarryOver, Charge, ChargeItem, InvoicedMonth, InvoicedTotals, MonthUsage, RateError, Terms};
+pub use rate::{
+    BillingTerms, CarryOver, Charge, ChargeItem, InvoicedMonth, InvoicedTotals, MonthUsage, RateError,
+};
 pub use rust_decimal::Decimal;
 pub use unit::Unit;

@@ -28,19 +28,22 @@ pub fn split(total: Amount, weights: &[u128]) -> Vec<Amount> {
     let (shift, sum) = shifted_weight_sum(0)
         .map_or_else(|| (64, shifted_weight_sum(64).unwrap_or(u128::MAX)), |sum| (0, sum));
     let magnitude = total.0.unsigned_abs();
-    let share = |weight: &u128| match sum {
+    let share_and_remainder_of = |weight: &u128| match sum {
         0 => mul_div(magnitude, 1, weights.len() as u128),
         _ => mul_div(magnitude, weight >> shift, sum),
     };
-    let mut parts: Vec<(u128, u128)> =
-        weights.iter().map(|weight| share(weight).unwrap_or_default()).collect();
-    let leftover_units = magnitude - parts.iter().map(|(part, _)| part).sum::<u128>();
-    let mut by_largest_remainder: Vec<usize> = (0..parts.len()).collect();
-    by_largest_remainder.sort_by_key(|&index| Reverse(parts[index].1));
+    let mut shares_and_remainders: Vec<(u128, u128)> =
+        weights.iter().map(|weight| share_and_remainder_of(weight).unwrap_or_default()).collect();
+    let leftover_units = magnitude - shares_and_remainders.iter().map(|(part, _)| part).sum::<u128>();
+    let mut by_largest_remainder: Vec<usize> = (0..shares_and_remainders.len()).collect();
+    by_largest_remainder.sort_by_key(|&index| Reverse(shares_and_remainders[index].1));
     for index in by_largest_remainder.into_iter().take(leftover_units as usize) {
-        parts[index].0 += 1;
+        shares_and_remainders[index].0 += 1;
     }
-    parts.into_iter().map(|(part, _)| Amount((part as i128).wrapping_mul(total.0.signum()))).collect()
+    shares_and_remainders
+        .into_iter()
+        .map(|(part, _)| Amount((part as i128).wrapping_mul(total.0.signum())))
+        .collect()
 }
 
 impl Add for Amount {

@@ -161,10 +161,11 @@ fn parse_model(price: &TomlSection, unit: Unit) -> Result<PricingModel, CardErro
         "package" => {
             allow_only(&["price", "size"])?;
             let size: FixedPoint = price.require("size", "100")?;
-            if size.times(unit.size(Month::FIRST.next())) == 0 {
-                return Err(
-                    price.error("size", format!("a package size of {size} {unit} is too small; increase `size`"))
-                );
+            if size.mul_floor(unit.size(Month::FIRST.next())) == 0 {
+                return Err(price.error(
+                    "size",
+                    format!("a package size of {size} {unit} is too small; increase `size`"),
+                ));
             }
             Ok(PricingModel::Package { size, price: price.require("price", "5")? })
         }

@@ -28,26 +28,26 @@ pub(crate) struct Tier {
     pub(crate) flat_fee: FixedPoint,
 }
 
-/// The span of a month's cumulative usage that a run of consecutive days accounts for.
+/// The part of a month's cumulative usage that falls on a range of consecutive days.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UsageRange {
-    /// The month's usage before the first day of the run.
+    /// The month's usage before the first day of the range.
     pub(crate) cumulative_start: Counted,
-    /// The month's usage up to and including the last day of the run.
+    /// The month's usage up to and including the last day of the range.
     pub(crate) cumulative_end: Counted,
     pub(crate) month_total: Counted,
 }
 
 impl Price {
-    /// Returns the cost of `usage_range` and the calculation steps to show on the invoice. Consecutive ranges cost
-    /// exactly as much as their union.
+    /// Returns the cost of `usage_range` and the calculation steps to show on the invoice. Splitting a range in two
+    /// does not change its total cost.
     pub(crate) fn cost(&self, usage_range: UsageRange, month: Month) -> (ExactSum, Vec<String>) {
         let unit_size = self.unit.size(month);
         let format_quantity =
             |counted| format!("{} {}", self.unit.format_quantity(counted, month), self.unit);
         let (mut cost, mut steps) = (ExactSum::with_divisor(unit_size), Vec::new());
 
-        let free_quantity = self.free_units.times(unit_size);
+        let free_quantity = self.free_units.mul_floor(unit_size);
         let [from, to, month_total] =
             [usage_range.cumulative_start, usage_range.cumulative_end, usage_range.month_total]
                 .map(|counted| counted.saturating_sub(free_quantity));
@@ -67,7 +67,7 @@ impl Price {
                 steps.push(format!("{} × {price}", format_quantity(to - from)));
             }
             PricingModel::Package { size: units, price } => {
-                let package_size = units.times(unit_size).max(1);
+                let package_size = units.mul_floor(unit_size).max(1);
                 let packages_started = to.div_ceil(package_size) - from.div_ceil(package_size);
                 cost.add_multiple(*price, packages_started);
                 let name = if packages_started == 1 { "package" } else { "packages" };
@@ -77,7 +77,7 @@ impl Price {
                 let is_volume_priced = matches!(self.model, PricingModel::Volume(_));
                 let mut tier_start = 0;
                 for (number, tier) in (1..).zip(tiers) {
-                    let tier_end = tier.up_to.map_or(Counted::MAX, |up_to| up_to.times(unit_size));
+                    let tier_end = tier.up_to.map_or(Counted::MAX, |up_to| up_to.mul_floor(unit_size));
                     let quantity_in_tier = match is_volume_priced {
                         false => to.min(tier_end).saturating_sub(from.max(tier_start)),
                         true if tier_start < month_total && month_total <= tier_end => to - from,

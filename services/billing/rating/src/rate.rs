@@ -27,11 +27,11 @@ impl<'a> MonthUsage<'a> {
     }
 
     /// Adds usage to `day`. A day in another month is ignored.
-    pub fn add(&mut self, meter: Meter, region: &'a str, day: Day, counted: Counted) {
-        if counted > 0 && day.month() == self.month {
+    pub fn add(&mut self, meter: Meter, region: &'a str, day: Day, quantity: Counted) {
+        if quantity > 0 && day.month() == self.month {
             let sum =
                 &mut self.usage_by_meter[meter as usize].entry(region).or_default()[day.index_in_month()];
-            *sum = sum.saturating_add(counted);
+            *sum = sum.saturating_add(quantity);
         }
     }
 }
@@ -56,7 +56,7 @@ pub struct Charge {
     pub first_day: Day,
     pub last_day: Day,
     /// For a usage charge, the quantity and the unit of its price.
-    pub used: Option<(Counted, Unit)>,
+    pub quantity_and_unit: Option<(Counted, Unit)>,
     /// The rounded amount. Negative for a credit.
     pub amount: Amount,
     /// The calculation steps shown on the invoice.
@@ -70,7 +70,7 @@ pub struct CarryOver {
     commitment_spend: BTreeMap<(Currency, Month), Amount>,
     /// The amount used of each credit, by name.
     credits_used: BTreeMap<(Currency, String), Amount>,
-    /// The months that the original cluster had invoiced before this cluster was restored from its backup.
+    /// The charges per month that the original cluster had invoiced, if this cluster was restored from a backup.
     invoiced_before_restore: BTreeMap<(Currency, Month), InvoicedMonth>,
 }
 
@@ -102,12 +102,12 @@ impl From<InvoicedTotals> for CarryOver {
 
 /// Selects which of a card's terms apply to a month.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Terms {
+pub enum BillingTerms {
     All,
     /// Only usage is charged, without a monthly minimum or spend commitment.
     UsageOnly,
     /// All terms apply, and this is the organisation's last month, so an unexpired spend commitment is due now.
-    Final,
+    FinalMonth,
 }
 
 /// An error from rating a month.
@@ -125,8 +125,10 @@ pub enum RateError {
         day: Day,
     },
     /// An amount is too large to represent.
-    #[error("cannot compute the charges for month {0}: an amount has more than 18 digits; check the rate card's \
-     prices and units")]
+    #[error(
+        "cannot compute the charges for month {0}: an amount has more than 18 digits; check the rate card's \
+     prices and units"
+    )]
     TooLarge(Month),
 }
 
@@ -136,7 +138,7 @@ impl Card {
     pub fn rate(
         &self,
         usage: &MonthUsage,
-        terms: Terms,
+        terms: BillingTerms,
         carry_over: &mut CarryOver,
     ) -> Result<Vec<Charge>, RateError> {
         let (month, currency) = (usage.month, self.currency);
@@ -144,80 +146,82 @@ impl Card {
         for meter in Meter::ALL {
             self.rate_meter(meter, usage, &mut charges)?;
         }
-        let total = |charges: &[Charge]| charges.iter().map(|charge| charge.amount).sum::<Amount>();
+        let sum_charges = |charges: &[Charge]| charges.iter().map(|charge| charge.amount).sum::<Amount>();
         let (first_day, last_day) = (month.first_day(), month.last_day());
-        let month_charge = |item, amount, step| Charge {
+        let whole_month_charge = |item, amount, pricing_step| Charge {
             item,
             first_day,
             last_day,
-            used: None,
+            quantity_and_unit: None,
             amount,
-            pricing_steps: vec![step],
+            pricing_steps: vec![pricing_step],
         };
         let format_amount = |amount| currency.format(amount);
 
-        let usage_cost = total(&charges);
-        let mut spent = if let Some(invoiced) = carry_over.invoiced_before_restore.get(&(currency, month)) {
-            // The month was partly invoiced before a restore. Its minimum is already paid, so further usage first uses
-            // up the shortfall paid then.
+        let usage_cost = sum_charges(&charges);
+        let mut month_spend = if let Some(invoiced) =
+            carry_over.invoiced_before_restore.get(&(currency, month))
+        {
+            // The month was partly invoiced before a restore, including any top-up to the monthly minimum. Offset
+            // further usage against that top-up first.
             let prepaid_amount = usage_cost.min(invoiced.shortfall);
             if prepaid_amount > Amount::ZERO {
-                let step = format!(
+                let pricing_step = format!(
                     "{} was invoiced beyond usage before the restore",
                     format_amount(invoiced.shortfall)
                 );
-                charges.push(month_charge(ChargeItem::Minimum, -prepaid_amount, step));
+                charges.push(whole_month_charge(ChargeItem::Minimum, -prepaid_amount, pricing_step));
             }
             invoiced.usage + usage_cost.max(invoiced.shortfall)
         } else {
             let minimum =
-                if terms == Terms::UsageOnly { Amount::ZERO } else { self.prorated_minimum(month)? };
+                if terms == BillingTerms::UsageOnly { Amount::ZERO } else { self.prorated_minimum(month)? };
             if usage_cost < minimum {
-                let step = format!(
+                let pricing_step = format!(
                     "minimum of {}, less {} for usage",
                     format_amount(minimum),
                     format_amount(usage_cost)
                 );
-                charges.push(month_charge(ChargeItem::Minimum, minimum - usage_cost, step));
+                charges.push(whole_month_charge(ChargeItem::Minimum, minimum - usage_cost, pricing_step));
             }
             usage_cost.max(minimum)
         };
 
         let due_commitment = self.commitments.iter().find(|entry| match terms {
-            Terms::All => entry.last_day == last_day,
-            Terms::Final => entry.first_day <= first_day && last_day <= entry.last_day,
-            Terms::UsageOnly => false,
+            BillingTerms::All => entry.last_day == last_day,
+            BillingTerms::FinalMonth => entry.first_day <= first_day && last_day <= entry.last_day,
+            BillingTerms::UsageOnly => false,
         });
         if let Some(commitment) = due_commitment {
             let earlier_months = carry_over
                 .commitment_spend
                 .range((currency, commitment.first_day.month())..(currency, month));
-            let total_spent = spent + earlier_months.map(|(_, spent)| *spent).sum();
+            let total_spent = month_spend + earlier_months.map(|(_, month_spend)| *month_spend).sum();
             if total_spent < commitment.amount {
-                let step = format!(
+                let pricing_step = format!(
                     "{} committed since {}, less {} spent",
                     format_amount(commitment.amount),
                     commitment.first_day,
                     format_amount(total_spent)
                 );
-                charges.push(month_charge(
+                charges.push(whole_month_charge(
                     ChargeItem::Commitment(commitment.name.clone()),
                     commitment.amount - total_spent,
-                    step,
+                    pricing_step,
                 ));
-                // Count an early-billed shortfall as spend, so that the commitment's last month does not bill it again
-                // if the organisation stays.
+                // If the unspent commitment is billed early, count that charge as spend. Otherwise the commitment's
+                // last month would bill it again.
                 if last_day < commitment.last_day {
-                    spent += commitment.amount - total_spent;
+                    month_spend += commitment.amount - total_spent;
                 }
             }
         }
-        let mut amount_owed = total(&charges);
+        let mut amount_owed = sum_charges(&charges);
         if !currency.is_representable(amount_owed) {
             return Err(RateError::TooLarge(month));
         }
 
-        carry_over.commitment_spend.insert((currency, month), spent);
+        carry_over.commitment_spend.insert((currency, month), month_spend);
         for credit in
             self.credits.iter().filter(|entry| entry.first_day <= last_day && first_day <= entry.last_day)
         {
@@ -226,19 +230,23 @@ impl Card {
             if credit_applied > Amount::ZERO {
                 *credit_used += credit_applied;
                 amount_owed = amount_owed - credit_applied;
-                let step = format!(
+                let pricing_step = format!(
                     "of {}; {} is left",
                     format_amount(credit.amount),
                     format_amount(credit.amount - *credit_used)
                 );
-                charges.push(month_charge(ChargeItem::Credit(credit.name.clone()), -credit_applied, step));
+                charges.push(whole_month_charge(
+                    ChargeItem::Credit(credit.name.clone()),
+                    -credit_applied,
+                    pricing_step,
+                ));
             }
         }
         Ok(charges)
     }
 
     fn prorated_minimum(&self, month: Month) -> Result<Amount, RateError> {
-        let mut minimum = ExactSum::with_divisor(month.length() as u128);
+        let mut minimum = ExactSum::with_divisor(month.day_count() as u128);
         month
             .days()
             .filter_map(|day| self.period(day))
@@ -246,8 +254,8 @@ impl Card {
         self.currency.round(minimum).ok_or(RateError::TooLarge(month))
     }
 
-    /// Groups consecutive days with the same prices for `meter` into runs, even across periods. Each run is billed as
-    /// one line.
+    /// Splits `month` into ranges of consecutive days with the same prices for `meter`, even across pricing periods.
+    /// Each range is billed as one invoice line.
     fn price_runs(&self, meter: Meter, month: Month) -> Vec<(Day, Day, Option<&PricesByRegion>)> {
         let mut runs: Vec<(Day, Day, Option<&PricesByRegion>)> = Vec::new();
         let mut run_start = month.first_day();
@@ -281,10 +289,10 @@ impl Card {
                 }
                 continue;
             };
-            let mut ranges: BTreeMap<Option<&str>, UsageRange> = BTreeMap::new();
+            let mut ranges_by_region: BTreeMap<Option<&str>, UsageRange> = BTreeMap::new();
             for (&region, days) in regions {
                 let is_regional = has_regional_price(prices, region);
-                let sum = ranges.entry(is_regional.then_some(region)).or_insert(UsageRange {
+                let sum = ranges_by_region.entry(is_regional.then_some(region)).or_insert(UsageRange {
                     cumulative_start: 0,
                     cumulative_end: 0,
                     month_total: 0,
@@ -300,8 +308,9 @@ impl Card {
                     month_total: add(sum.month_total, days)?,
                 };
             }
-            for (region, range) in
-                ranges.into_iter().filter(|(_, range)| range.cumulative_start < range.cumulative_end)
+            for (region, range) in ranges_by_region
+                .into_iter()
+                .filter(|(_, range)| range.cumulative_start < range.cumulative_end)
             {
                 let region = region.map(str::to_owned);
                 let (unit, amount, pricing_steps) = match prices.get(&region) {
@@ -320,7 +329,7 @@ impl Card {
                     item: ChargeItem::Usage(meter, region),
                     first_day,
                     last_day,
-                    used: quantity_and_unit,
+                    quantity_and_unit,
                     amount,
                     pricing_steps,
                 });

@@ -12,15 +12,15 @@ use crate::card::CardError;
 pub(crate) struct TomlSection<'a> {
     file_text: &'a str,
     table: &'a DeTable<'a>,
-    /// The byte offset of the table in `text`.
+    /// The byte offset of the table in `file_text`.
     byte_offset: usize,
     /// Names the table in errors, such as "a price".
     description: &'static str,
 }
 
 pub(crate) fn error_at(text: &str, byte_offset: usize, message: impl Into<String>) -> CardError {
-    let newlines = text.bytes().take(byte_offset).filter(|byte| *byte == b'\n').count();
-    CardError { line: Some(newlines + 1), message: message.into() }
+    let newline_count = text.bytes().take(byte_offset).filter(|byte| *byte == b'\n').count();
+    CardError { line: Some(newline_count + 1), message: message.into() }
 }
 
 impl<'a> TomlSection<'a> {
@@ -30,19 +30,19 @@ impl<'a> TomlSection<'a> {
         table: &'a DeTable<'a>,
         byte_offset: usize,
         description: &'static str,
-        keys: &[&str],
+        allowed_keys: &[&str],
     ) -> Result<Self, CardError> {
-        let unknown_keys = table.keys().filter(|key| !keys.contains(&&**key.get_ref()));
+        let unknown_keys = table.keys().filter(|key| !allowed_keys.contains(&&**key.get_ref()));
         if let Some(key) = unknown_keys.min_by_key(|key| key.span().start) {
             let name: &str = key.get_ref();
-            let suggestion = keys
+            let suggestion = allowed_keys
                 .iter()
                 .find(|valid_key| strsim::damerau_levenshtein(valid_key, &name.to_lowercase()) <= 1);
             let remedy = match suggestion {
                 Some(suggestion) => format!("did you mean `{suggestion}`?"),
                 None => format!(
                     "valid keys are {}",
-                    listed(keys.iter().map(|valid_key| format!("`{valid_key}`")))
+                    listed(allowed_keys.iter().map(|valid_key| format!("`{valid_key}`")))
                 ),
             };
             return Err(error_at(
@@ -105,20 +105,22 @@ impl<'a> TomlSection<'a> {
         &self,
         key: &str,
         description: &'static str,
-        keys: &[&str],
+        allowed_keys: &[&str],
     ) -> Result<Vec<Self>, CardError> {
-        let section = |value: &'a Spanned<DeValue<'a>>| match value.get_ref() {
-            DeValue::Table(table) => Self::new(self.file_text, table, value.span().start, description, keys),
-            _ => {
-                Err(self
-                    .error(key, format!("`{key}` must be a list of tables with keys such as `{}`", keys[0])))
+        let to_section = |value: &'a Spanned<DeValue<'a>>| match value.get_ref() {
+            DeValue::Table(table) => {
+                Self::new(self.file_text, table, value.span().start, description, allowed_keys)
             }
+            _ => Err(self.error(
+                key,
+                format!("`{key}` must be a list of tables with keys such as `{}`", allowed_keys[0]),
+            )),
         };
         match self.value(key) {
             None => Ok(Vec::new()),
             Some(value) => match value.get_ref() {
-                DeValue::Array(items) => items.iter().map(section).collect(),
-                _ => Ok(vec![section(value)?]),
+                DeValue::Array(items) => items.iter().map(to_section).collect(),
+                _ => Ok(vec![to_section(value)?]),
             },
         }
     }

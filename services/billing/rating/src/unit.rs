@@ -53,7 +53,7 @@ impl TimeUnit {
         match self {
             Self::Hour => 3_600,
             Self::Day => 86_400,
-            Self::Month => 86_400 * month.length() as Counted,
+            Self::Month => 86_400 * month.day_count() as Counted,
         }
     }
 }
@@ -78,8 +78,8 @@ impl Unit {
                 (if meter == Meter::Storage { &BYTE_UNITS } else { &STREAM_UNITS }, name, Some(time_unit))
             }
         };
-        let scale = definitions.iter().find(|(scale_name, _)| singular(scale_name) == singular(name))?;
-        Some(Self { definition: *scale, time_unit })
+        let definition = definitions.iter().find(|(scale_name, _)| singular(scale_name) == singular(name))?;
+        Some(Self { definition: *definition, time_unit })
     }
 
     /// Returns the display unit for a meter that has no price.

@@ -94,14 +94,15 @@ impl Config {
         let dir = path.parent().unwrap_or(Path::new(""));
         let mut reader = TableReader { table, dir, known_keys: Vec::new() };
         let state_path = reader.take_path("state")?.unwrap_or_else(|| path.with_extension("state"));
-        let tables = reader.take("sink", "an array of tables, each starting with [[sink]]", |value| {
-            value.as_array()?.iter().map(|sink| sink.as_table().cloned()).collect::<Option<Vec<_>>>()
-        })?;
+        let sink_tables =
+            reader.take("sink", "an array of tables, each starting with [[sink]]", |value| {
+                value.as_array()?.iter().map(|sink| sink.as_table().cloned()).collect::<Option<Vec<_>>>()
+            })?;
         reader.reject_unknown_keys()?;
         let (mut sinks, mut names) = (Vec::new(), BTreeSet::new());
-        for (number, table) in (1..).zip(tables.unwrap_or_default()) {
+        for (number, table) in (1..).zip(sink_tables.unwrap_or_default()) {
             let mut reader = TableReader { table, dir, known_keys: Vec::new() };
-            let name = reader.take_identifier("name", "-_").and_then(|name| required("name", name));
+            let name = reader.take_identifier("name", "-_").and_then(|name| require_value("name", name));
             let name = name.map_err(|reason| format!("sink {number}: {reason}"))?;
             if !names.insert(name.clone()) {
                 return Err(format!("duplicate sink name {name}: each sink needs a unique name"));
@@ -117,7 +118,7 @@ impl Config {
 
 impl SinkConfig {
     fn read(name: &str, mut reader: TableReader<'_>) -> Result<Self, String> {
-        let kind = required("kind", reader.take_text("kind")?)?;
+        let kind = require_value("kind", reader.take_text("kind")?)?;
         let destination = match kind.as_str() {
             "webhook" => Destination::Http(
                 reader.take_url()?,
@@ -171,7 +172,7 @@ impl SinkConfig {
     }
 }
 
-fn required<T>(key: &str, value: Option<T>) -> Result<T, String> {
+fn require_value<T>(key: &str, value: Option<T>) -> Result<T, String> {
     value.ok_or_else(|| format!("{key} is missing"))
 }
 
@@ -240,7 +241,7 @@ impl TableReader<'_> {
             let url: Uri = value.as_str()?.parse().ok()?;
             (matches!(url.scheme_str()?, "http" | "https") && !url.host()?.is_empty()).then_some(url)
         })?;
-        let url = required("url", url)?;
+        let url = require_value("url", url)?;
         if url.authority().is_some_and(|authority| authority.as_str().contains('@')) {
             return Err(
                 "url must not contain a username or password; use secret_file or secret_variable".to_owned()
@@ -306,10 +307,10 @@ impl TableReader<'_> {
                 .map(str::to_owned)
         })?;
         Ok(DatabaseConfig {
-            host: required("host", host)?,
+            host: require_value("host", host)?,
             port: self.take_number("port", u16::MAX)?.unwrap_or(5432),
-            name: required("database", self.take_text("database")?)?,
-            user: required("user", self.take_text("user")?)?,
+            name: require_value("database", self.take_text("database")?)?,
+            user: require_value("user", self.take_text("user")?)?,
             schema: self.take_identifier("schema", "_")?.unwrap_or_else(|| "meridian".to_owned()),
             sslmode: sslmode.unwrap_or(SslMode::VerifyFull),
         })

@@ -1,4 +1,5 @@
-//! Delivers records to one receiver and advances the sink's position once each is accepted, skipped or set aside.
+//! Delivers usage and invoice records to an external service. The export position advances once each record is
+//! accepted, skipped or saved for a later retry.
 
 use meridian_rating::Day;
 use meridian_types::{Clock as _, SystemClock};
@@ -6,14 +7,14 @@ use meridian_types::{Clock as _, SystemClock};
 use crate::config::SinkConfig;
 use crate::error::SinkError;
 use crate::outcome::{DeliveryError, Eligibility};
-use crate::position::Position;
+use crate::position::ExportPosition;
 use crate::receiver::Receiver;
 use crate::record::Record;
 use crate::retry::{RetryTracker, SinkEvent};
 use crate::retry_file::{DeferredRecord, RetryFile};
 
-/// How long usage of a tenant without an organisation is kept for export after its day ends. The tenant may turn out to
-/// have joined an organisation that day, because such news can arrive late from a disconnected region.
+/// How long the usage of a tenant without an organisation is kept for export after its day ends. A disconnected region
+/// may report late that the tenant joined an organisation on that day.
 const UNASSIGNED_RETENTION_MS: u64 = 7 * 86_400_000;
 
 /// The reason that an export pass over the usage stream ended early.
@@ -26,16 +27,16 @@ pub(crate) enum ExportPassError {
     Fatal(SinkError),
 }
 
-pub(crate) struct Deliverer<'a> {
+pub(crate) struct RecordDeliverer<'a> {
     pub sink: &'a SinkConfig,
     pub receiver: Receiver,
     pub retry: RetryTracker<'a>,
-    pub position: Position,
+    pub position: ExportPosition,
     /// Usage held back until its tenant has an organisation.
     pub unassigned_file: RetryFile,
 }
 
-impl Deliverer<'_> {
+impl RecordDeliverer<'_> {
     /// Decides whether to send a record, based on the sink's settings and the receiver.
     pub fn classify(&self, record: &Record) -> Eligibility {
         let is_excluded_meter =
@@ -58,7 +59,7 @@ impl Deliverer<'_> {
         &mut self,
         cluster: &str,
         records: Vec<(Record, Eligibility)>,
-        next_position: Position,
+        next_position: ExportPosition,
         rejected_file: &RetryFile,
     ) -> Result<(), ExportPassError> {
         let (mut eligible_records, mut ineligible_records, mut rejections) =
@@ -73,19 +74,21 @@ impl Deliverer<'_> {
             match eligibility {
                 Eligibility::Eligible => eligible_records.push(record),
                 Eligibility::Skip => skipped_count += 1,
-                Eligibility::Unassigned => {
-                    unassigned_records.push(to_deferred(&record, "cannot export the usage record: its tenant belongs to no organisation".to_owned()))
-                }
+                Eligibility::Unassigned => unassigned_records.push(to_deferred(
+                    &record,
+                    "cannot export the usage record: its tenant belongs to no organisation".to_owned(),
+                )),
                 Eligibility::Ineligible(reason) => ineligible_records.push(to_deferred(&record, reason)),
             }
         }
-        // Bisect a rejected batch to find the offending records. The new position is sent with the last part.
-        let mut parts = vec![&eligible_records[..]];
-        while let Some(part) = parts.pop() {
-            if parts.is_empty() {
-                self.set_aside(&mut rejections, rejected_file)?;
+        // Bisect a rejected batch to find the offending records. Only the last sub-batch carries the new export
+        // position.
+        let mut pending_batches = vec![&eligible_records[..]];
+        while let Some(part) = pending_batches.pop() {
+            if pending_batches.is_empty() {
+                self.save_rejected(&mut rejections, rejected_file)?;
             }
-            let position = if parts.is_empty() { &next_position } else { &self.position };
+            let position = if pending_batches.is_empty() { &next_position } else { &self.position };
             match (self.receiver.send(cluster, part, &self.position, position).await, part) {
                 (Ok(()), []) => {}
                 (Ok(()), _) => {
@@ -97,38 +100,38 @@ impl Deliverer<'_> {
                         .back_off(SinkError::DeliveryFailed(reason), retry_after)
                         .await
                         .map_err(ExportPassError::Fatal)?;
-                    parts.push(part);
+                    pending_batches.push(part);
                 }
                 (Err(DeliveryError::Rejected(reason)), []) => {
                     return Err(ExportPassError::Fatal(SinkError::DeliveryFailed(reason)));
                 }
                 (Err(DeliveryError::Rejected(reason)), [record]) => {
                     rejections.push(to_deferred(record, reason));
-                    if parts.is_empty() {
-                        parts.push(&[]);
+                    if pending_batches.is_empty() {
+                        pending_batches.push(&[]);
                     }
                 }
                 (Err(DeliveryError::Rejected(_)), _) => {
                     let (first_half, second_half) = part.split_at(part.len() / 2);
-                    parts.extend([second_half, first_half]);
+                    pending_batches.extend([second_half, first_half]);
                 }
                 (Err(DeliveryError::PositionMismatch(position)), _) => {
-                    let note = "the database and the state file record different export positions; resuming from \
+                    let mismatch_message = "the database and the state file record different export positions; resuming from \
                      the position in the database";
-                    self.retry.notify(SinkEvent::Note(note.to_owned()));
+                    self.retry.notify(SinkEvent::Notice(mismatch_message.to_owned()));
                     self.commit_position(position, 0, 0)?;
                     return Err(ExportPassError::PositionMoved);
                 }
             }
         }
-        // Set aside the ineligible records only after the rest is accepted. Otherwise every run that gives up earlier
-        // would add them to the file again.
-        self.set_aside(&mut ineligible_records, rejected_file)?;
+        // Save the unsendable records to the retry file only after all other records are accepted. Otherwise each run
+        // that fails earlier would append them again.
+        self.save_rejected(&mut ineligible_records, rejected_file)?;
         self.unassigned_file.add(&unassigned_records).map_err(ExportPassError::Fatal)?;
         self.commit_position(next_position, sent_count, skipped_count)
     }
 
-    fn set_aside(
+    fn save_rejected(
         &self,
         rejections: &mut Vec<DeferredRecord>,
         rejected_file: &RetryFile,
@@ -143,7 +146,7 @@ impl Deliverer<'_> {
 
     fn commit_position(
         &mut self,
-        position: Position,
+        position: ExportPosition,
         sent_count: u64,
         skipped_count: u64,
     ) -> Result<(), ExportPassError> {

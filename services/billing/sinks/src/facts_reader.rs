@@ -1,9 +1,9 @@
-//! Reads the billing facts of all lanes before any usage, because one region's usage may belong to a tenant that is
-//! named only in another region's lane.
+//! Reads the billing history (tenant names, organisations and invoices) from all lanes before any usage is exported.
+//! One region's usage may belong to a tenant that is named only in another region's lane.
 
 use std::collections::BTreeMap;
 
-use meridian_ledger::{Facts, Ledger};
+use meridian_ledger::{BillingHistory, Ledger};
 use meridian_types::{Offset, Origin};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
@@ -14,14 +14,14 @@ use crate::source::{StreamExtent, UsageSource, read_chunk};
 
 #[derive(Default)]
 pub(crate) struct FactsReader {
-    /// A ledger that is given only billing facts, as if they came from one lane. Merging lanes is safe because facts
-    /// are ordered by their own numbers.
+    /// A ledger that receives only the billing change records, as if they came from one lane. Merging lanes is safe
+    /// because these records carry their own sequence numbers.
     ledger: Ledger,
     next_offsets: BTreeMap<Origin, Offset>,
 }
 
 impl FactsReader {
-    pub fn facts(&self) -> &Facts {
+    pub fn facts(&self) -> &BillingHistory {
         self.ledger.facts()
     }
 

@@ -9,11 +9,11 @@ use meridian_rating::Day;
 use meridian_types::{Clock as _, Offset, Origin, SystemClock};
 use tokio::time::sleep;
 
-use crate::delivery::{Deliverer, ExportPassError};
+use crate::delivery::{ExportPassError, RecordDeliverer};
 use crate::error::SinkError;
 use crate::facts_reader::FactsReader;
 use crate::outcome::Eligibility;
-use crate::position::{LanePosition, Position, RestoreRepair};
+use crate::position::{ExportPosition, LanePosition, RestoreRepair};
 use crate::record::{Entry, Record, UsageEntry};
 use crate::restore;
 use crate::retry::SinkEvent;
@@ -23,24 +23,24 @@ use crate::source::{StreamExtent, UsageSource, read_chunk};
 /// The maximum number of records processed between position writes, including those that need no request.
 const MAX_RECORDS_PER_STEP: usize = 1000;
 
-pub(crate) struct Follower<'a, S> {
+pub(crate) struct SinkFollower<'a, S> {
     source: &'a S,
-    deliverer: Deliverer<'a>,
+    deliverer: RecordDeliverer<'a>,
     facts_reader: FactsReader,
     /// The sink's own usage ledger, which is never ahead of its export position. Frames before that position are
     /// applied without being sent.
     ledger: Ledger,
     rejected_file: RetryFile,
     has_retried_rejected: bool,
-    /// The number of organisation versions and the day when usage without an organisation was last retried. It is
-    /// retried when either changes.
+    /// The count of organisation versions, and the day, at the last retry of usage that has no organisation. A change
+    /// in either triggers another retry.
     last_unassigned_retry: Option<(usize, Day)>,
-    /// The lanes for which a warning was given that they end before the sink's export position.
+    /// The lanes that end before the sink's export position and have already been warned about.
     warned_short_lanes: BTreeSet<Origin>,
 }
 
-impl<'a, S: UsageSource> Follower<'a, S> {
-    pub fn new(source: &'a S, deliverer: Deliverer<'a>) -> Self {
+impl<'a, S: UsageSource> SinkFollower<'a, S> {
+    pub fn new(source: &'a S, deliverer: RecordDeliverer<'a>) -> Self {
         let rejected_file = RetryFile::for_rejected(deliverer.retry.state_file.path(), &deliverer.sink.name);
         let (facts_reader, ledger, warned_short_lanes) = Default::default();
         Self {
@@ -70,8 +70,8 @@ impl<'a, S: UsageSource> Follower<'a, S> {
 
     async fn run_export_pass(&mut self) -> Result<(), ExportPassError> {
         let extent = self.refresh_extent().await?;
-        // An empty delivery lets a receiver that stores the position report a different one, before any frames are
-        // applied needlessly.
+        // Send an empty batch first. A receiver that stores the export position can then correct ours before any
+        // frames are applied needlessly.
         self.deliverer
             .deliver(&extent.cluster, Vec::new(), self.deliverer.position.clone(), &self.rejected_file)
             .await?;
@@ -80,8 +80,8 @@ impl<'a, S: UsageSource> Follower<'a, S> {
             self.has_retried_rejected = true;
         }
         Box::pin(self.retry_unassigned(&extent)).await?;
-        // Finish interrupted restore adjustments before any lane advances, because they are computed from the export
-        // position.
+        // Finish sending the adjustments for a region restore before any lane advances, because the adjustments are
+        // computed from the current export position.
         if let Some(repair) = self.deliverer.position.mending {
             self.send_restore_adjustments(&extent, repair).await?;
         }
@@ -134,8 +134,9 @@ impl<'a, S: UsageSource> Follower<'a, S> {
                 let apply_result = if offset < lane_position.next {
                     self.ledger.apply(origin, offset, &value)
                 } else {
-                    let mut collect = |event| entries.extend(UsageEntry::from_event(event).map(Entry::Used));
-                    self.ledger.apply_with_watcher(origin, offset, &value, &mut collect)
+                    let mut collect_entry =
+                        |event| entries.extend(UsageEntry::from_event(event).map(Entry::Used));
+                    self.ledger.apply_with_watcher(origin, offset, &value, &mut collect_entry)
                 };
                 if apply_result.is_err() {
                     // An older incarnation's lane has regained frames that it had lost. They were already exported,
@@ -184,10 +185,10 @@ impl<'a, S: UsageSource> Follower<'a, S> {
         let mut next_position = self.deliverer.position.clone();
         next_position.mending = Some(repair);
         self.deliverer.deliver(&extent.cluster, Vec::new(), next_position, &self.rejected_file).await?;
-        let advance = |position: &mut Position, through| {
+        let advance_position = |position: &mut ExportPosition, through| {
             position.mending = Some(RestoreRepair { done: done + through, ..repair })
         };
-        self.send(extent, &entries, None, advance).await?;
+        self.send(extent, &entries, None, advance_position).await?;
         let mut next_position = self.deliverer.position.clone();
         next_position.mending = None;
         next_position.set_lane(LanePosition { origin, next: until, done: 0 });
@@ -202,12 +203,12 @@ impl<'a, S: UsageSource> Follower<'a, S> {
         self.rejected_file.replace_with(&replacement).map_err(ExportPassError::Fatal)
     }
 
-    /// Sends the waiting usage of tenants that have joined an organisation, and drops what has expired.
+    /// Sends the deferred usage of tenants that have since joined an organisation, and drops expired deferred usage.
     async fn retry_unassigned(&mut self, extent: &StreamExtent) -> Result<(), ExportPassError> {
         let version_count: usize =
             self.facts_reader.facts().organisations().map(|history| history.versions().len()).sum();
-        let retry_key = Some((version_count, Day::of(SystemClock.now())));
-        if self.last_unassigned_retry == retry_key {
+        let retry_trigger = Some((version_count, Day::of(SystemClock.now())));
+        if self.last_unassigned_retry == retry_trigger {
             return Ok(());
         }
         let waiting_records = self.deliverer.unassigned_file.read().map_err(ExportPassError::Fatal)?;
@@ -218,7 +219,7 @@ impl<'a, S: UsageSource> Follower<'a, S> {
         let replacement = std::mem::replace(&mut self.deliverer.unassigned_file, file);
         resend_result?;
         self.deliverer.unassigned_file.replace_with(&replacement).map_err(ExportPassError::Fatal)?;
-        self.last_unassigned_retry = retry_key;
+        self.last_unassigned_retry = retry_trigger;
         Ok(())
     }
 
@@ -246,7 +247,7 @@ impl<'a, S: UsageSource> Follower<'a, S> {
         extent: &StreamExtent,
         entries: &[Entry],
         rejected_file: Option<&RetryFile>,
-        advance: impl Fn(&mut Position, usize),
+        advance: impl Fn(&mut ExportPosition, usize),
     ) -> Result<(), ExportPassError> {
         let (mut records, mut eligible_count) = (Vec::new(), 0);
         for (sent_count, entry) in (1..).zip(entries) {
@@ -270,7 +271,7 @@ impl<'a, S: UsageSource> Follower<'a, S> {
         Ok(())
     }
 
-    /// Builds the record for an entry, waiting until the billing facts with its tenant and region names have arrived.
+    /// Builds the record for an entry, waiting until the names of its tenant and region are known.
     async fn resolve_record(
         &mut self,
         extent: &StreamExtent,
@@ -300,7 +301,7 @@ impl<'a, S: UsageSource> Follower<'a, S> {
         for lane in self.deliverer.position.lanes() {
             let (origin, end) = (lane.origin, extent.lane_end(lane.origin));
             if end < lane.next && self.warned_short_lanes.insert(origin) {
-                self.deliverer.retry.notify(SinkEvent::Note(format!(
+                self.deliverer.retry.notify(SinkEvent::Notice(format!(
                     "the sink has processed more usage frames than this region stores (origin {origin}: \
                      {end} stored, {} processed). A restore may have lost frames; if so, compare the \
                      totals in the sink's destination with `meridian usage`",

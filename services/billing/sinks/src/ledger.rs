@@ -9,23 +9,23 @@ use meridian_types::{Offset, Origin};
 use crate::error::SinkError;
 use crate::source::{StreamExtent, UsageSource, read_chunk};
 
-/// Builds a ledger from `system/usage` up to `cut`, or from everything that the region stores. `watcher` receives each
-/// frame's effects.
+/// Builds a ledger from `system/usage` up to the per-lane end offsets in `cut`, or else from everything that the region
+/// stores. `watcher` receives each frame's effects.
 ///
 /// # Errors
-/// Fails if the stream cannot be read, or the region does not store all of the cut.
+/// Fails if the stream cannot be read, or the region lacks frames before those offsets.
 pub async fn build_ledger(
     source: &impl UsageSource,
     cut: Option<&v1::UsageCut>,
     watcher: &mut dyn FnMut(LedgerEvent),
 ) -> Result<Ledger, SinkError> {
     let extent = source.extent().await?;
-    let end = |lane: &v1::UsageCutLane| match meridian_wire::parse_origin(lane.origin.as_ref()) {
+    let parse_lane_end = |lane: &v1::UsageCutLane| match meridian_wire::parse_origin(lane.origin.as_ref()) {
         Ok(origin) => Ok((origin, Offset(lane.end))),
         Err(error) => Err(SdkError::Protocol(error.to_string())),
     };
     let end_offsets = match cut {
-        Some(cut) => cut.lanes.iter().map(end).collect::<Result<_, _>>()?,
+        Some(cut) => cut.lanes.iter().map(parse_lane_end).collect::<Result<_, _>>()?,
         None => extent.lane_ends.clone(),
     };
     build_ledger_to(source, &extent, &end_offsets, watcher).await

@@ -1,8 +1,8 @@
-//! Exports sealed usage and invoices to webhooks, billing services and PostgreSQL.
+//! Exports finalised usage and invoices to webhooks, billing services and PostgreSQL.
 //!
 //! The sinks are configured in a file and read the `system/usage` stream. Each record is delivered at least once, with
-//! an id that is the same in every run. A sink's position never passes a record that was neither accepted nor set
-//! aside. Backlogs are not buffered in memory, sinks never block each other, and secrets are never printed. See
+//! an id that is the same in every run. A sink advances past a record only once the record is accepted or saved for a
+//! later retry. Backlogs are not buffered in memory, sinks never block each other, and secrets are never printed. See
 //! docs/billing/sinks.md.
 
 mod config;

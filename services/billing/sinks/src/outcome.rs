@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::position::Position;
+use crate::position::ExportPosition;
 
 /// Whether a record can be sent to a receiver, as far as is known without a request.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(crate) enum DeliveryError {
     /// The receiver permanently rejects at least one of the records.
     Rejected(String),
     /// The receiver stores its own export position, which is given here and differs from the sink's.
-    PositionMismatch(Position),
+    PositionMismatch(ExportPosition),
 }
 
 impl DeliveryError {

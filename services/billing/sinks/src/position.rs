@@ -1,10 +1,10 @@
-//! A sink's position in the usage stream. Every earlier record was accepted, skipped or set aside.
+//! A sink's export position in the usage stream. Every earlier record was accepted, skipped or saved for a later retry.
 
 use meridian_types::{Offset, Origin};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Position {
+pub(crate) struct ExportPosition {
     /// The export position in each usage lane, sorted by origin.
     lanes: Vec<LanePosition>,
     /// The number of invoices and credit notes delivered, in sealing order. Counted separately because any lane may
@@ -32,7 +32,7 @@ pub(crate) struct RestoreRepair {
     pub done: usize,
 }
 
-impl Position {
+impl ExportPosition {
     pub fn lanes(&self) -> &[LanePosition] {
         &self.lanes
     }

@@ -5,7 +5,7 @@ use meridian_types::Timestamp;
 use crate::config::{Destination, SinkConfig};
 use crate::http::HttpReceiver;
 use crate::outcome::{DeliveryError, Eligibility};
-use crate::position::Position;
+use crate::position::ExportPosition;
 use crate::postgres::PostgresReceiver;
 use crate::record::Record;
 
@@ -45,8 +45,8 @@ impl Receiver {
         &mut self,
         cluster: &str,
         records: &[Record],
-        from: &Position,
-        to: &Position,
+        from: &ExportPosition,
+        to: &ExportPosition,
     ) -> Result<(), DeliveryError> {
         match self {
             Self::Http(_) if records.is_empty() => Ok(()),

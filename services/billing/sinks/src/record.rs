@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use meridian_ledger::{Facts, LedgerEvent};
+use meridian_ledger::{BillingHistory, LedgerEvent};
 use meridian_rating::{Day, Meter};
 use meridian_types::{RegionId, TenantId, Timestamp};
 use meridian_wire::v1;
@@ -20,11 +20,11 @@ pub(crate) struct UsageEntry {
     #[serde(with = "as_text")]
     pub meter: Meter,
     pub from: Timestamp,
-    /// The end of the window. `None` for an adjustment.
+    /// The end of the usage window. `None` for an adjustment.
     pub until: Option<Timestamp>,
     #[serde(with = "as_text")]
     pub quantity: i128,
-    /// The reason for an adjustment. `None` for a window.
+    /// The reason for an adjustment. `None` for a usage window's regular total.
     pub reason: Option<String>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) struct ResolvedUsage {
 impl Record {
     /// Builds a record by looking up the ids of `entry` in the billing `facts`. `None` if a region, tenant or invoice
     /// is not known yet.
-    pub fn resolve(entry: &Entry, cluster: &str, facts: &Facts) -> Option<Self> {
+    pub fn resolve(entry: &Entry, cluster: &str, facts: &BillingHistory) -> Option<Self> {
         let (id, body) = match entry {
             Entry::Used(usage_entry) => {
                 (&usage_entry.id, RecordBody::ResolvedUsage(ResolvedUsage::resolve(usage_entry, facts)?))
@@ -140,7 +140,7 @@ impl Record {
 }
 
 impl ResolvedUsage {
-    fn resolve(usage_entry: &UsageEntry, facts: &Facts) -> Option<Self> {
+    fn resolve(usage_entry: &UsageEntry, facts: &BillingHistory) -> Option<Self> {
         let (region, tenant) =
             (facts.region_name(usage_entry.region)?, facts.tenant_name(usage_entry.tenant)?);
         let organisation_history = facts

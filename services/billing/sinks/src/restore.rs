@@ -1,7 +1,7 @@
-//! Corrects usage that was already sent when a region is restored.
+//! Corrects already exported usage after a region is restored.
 //!
-//! Frames of a past incarnation may arrive after those of the next one were sent, which changes the ledger. Sent
-//! records stay as they are, and the difference is sent as daily adjustments.
+//! Usage frames from before the restore may arrive after later frames were exported, which changes the ledger's totals.
+//! Exported records are left unchanged, and the difference is sent as daily adjustments.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use meridian_types::TenantId;
 
 use crate::error::SinkError;
 use crate::ledger::build_ledger_to;
-use crate::position::{Position, RestoreRepair};
+use crate::position::{ExportPosition, RestoreRepair};
 use crate::record::UsageEntry;
 use crate::source::{StreamExtent, UsageSource};
 
@@ -20,23 +20,23 @@ use crate::source::{StreamExtent, UsageSource};
 pub(crate) async fn compute_adjustments(
     source: &impl UsageSource,
     extent: &StreamExtent,
-    position: &Position,
+    position: &ExportPosition,
     RestoreRepair { origin, until, .. }: RestoreRepair,
 ) -> Result<Vec<UsageEntry>, SinkError> {
     let lanes = position.lanes().iter().filter(|lane| lane.origin.region == origin.region);
-    let sent_ends: BTreeMap<_, _> =
+    let exported_end_offsets: BTreeMap<_, _> =
         lanes.map(|lane| (lane.origin, lane.next.min(extent.lane_end(lane.origin)))).collect();
-    let mut repaired_ends = sent_ends.clone();
-    repaired_ends.insert(origin, until);
+    let mut repaired_end_offsets = exported_end_offsets.clone();
+    repaired_end_offsets.insert(origin, until);
     let mut differences: BTreeMap<(Day, TenantId, Meter), i128> = BTreeMap::new();
-    for (lane_ends, sign) in [(sent_ends, -1), (repaired_ends, 1)] {
-        let mut accumulate = |event| {
+    for (lane_ends, sign) in [(exported_end_offsets, -1), (repaired_end_offsets, 1)] {
+        let mut add_to_differences = |event| {
             if let Some(usage) = UsageEntry::from_event(event) {
                 let sum = differences.entry((Day::of(usage.from), usage.tenant, usage.meter)).or_default();
                 *sum = sum.saturating_add(usage.quantity.saturating_mul(sign));
             }
         };
-        build_ledger_to(source, extent, &lane_ends, &mut accumulate).await?;
+        build_ledger_to(source, extent, &lane_ends, &mut add_to_differences).await?;
     }
     let nonzero_differences = differences.into_iter().filter(|(_, quantity)| *quantity != 0);
     let usage = nonzero_differences.map(|((day, tenant, meter), quantity)| UsageEntry {

@@ -39,10 +39,10 @@ impl Default for RunOptions {
 impl RunOptions {
     /// Returns a random delay between 50% and 100% of the exponential backoff, so that sinks which failed together do
     /// not retry together.
-    fn backoff(&self, failure_count: u32, random: u8) -> Duration {
+    fn backoff(&self, failure_count: u32, jitter_byte: u8) -> Duration {
         let half_delay =
             self.initial_backoff.saturating_mul(1 << failure_count.min(20)).min(self.max_backoff) / 2;
-        half_delay + half_delay * u32::from(random) / 255
+        half_delay + half_delay * u32::from(jitter_byte) / 255
     }
 }
 
@@ -67,7 +67,7 @@ pub enum SinkEvent {
         reason: String,
     },
     /// Any other information for the operator.
-    Note(String),
+    Notice(String),
 }
 
 /// Tracks the failures and backoff of one sink.
@@ -99,10 +99,10 @@ impl RetryTracker<'_> {
                 state.trouble.as_ref().map_or_else(|| SystemClock.now(), |failure| failure.since);
             state.trouble = Some(SinkFailure { since: failing_since, why: reason.clone() });
         })?;
-        let mut random = [u8::MAX];
-        // If the random generator fails, `random` stays at its maximum, which selects the full backoff delay.
-        let _ = aws_lc_rs::rand::fill(&mut random);
-        let retry_in = self.options.backoff(failure_count, random[0])
+        let mut jitter_byte = [u8::MAX];
+        // If the random generator fails, `jitter_byte` stays at its maximum, which selects the full backoff delay.
+        let _ = aws_lc_rs::rand::fill(&mut jitter_byte);
+        let retry_in = self.options.backoff(failure_count, jitter_byte[0])
             + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
         if self.options.run_once_timeout.is_some_and(|timeout| failing_since.elapsed() + retry_in > timeout) {
             return Err(error);

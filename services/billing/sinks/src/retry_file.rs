@@ -62,7 +62,7 @@ impl RetryFile {
 
     fn append(&self, records: &[DeferredRecord]) -> io::Result<()> {
         if !self.path.try_exists()? {
-            meridian_files::replace(&self.path, b"", meridian_files::ReadAccess::Owner)?;
+            meridian_files::replace_atomically(&self.path, b"", meridian_files::ReadAccess::Owner)?;
         }
         let mut file = OpenOptions::new().read(true).append(true).open(&self.path)?;
         let (mut lines, mut last_byte) = (Vec::new(), *b"\n");

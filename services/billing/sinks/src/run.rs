@@ -7,9 +7,9 @@ use meridian_types::Timestamp;
 use serde::Serialize;
 
 use crate::config::Config;
-use crate::delivery::Deliverer;
+use crate::delivery::RecordDeliverer;
 use crate::error::SinkError;
-use crate::follower::Follower;
+use crate::follower::SinkFollower;
 use crate::receiver::Receiver;
 use crate::retry::{RetryTracker, RunOptions, SinkEvent};
 use crate::retry_file::RetryFile;
@@ -37,14 +37,19 @@ pub async fn run(
             failure_streak: None,
         };
         let unassigned_file = RetryFile::for_unassigned(state_file.path(), &sink.name);
-        let deliverer =
-            Deliverer { sink, receiver, retry, position: state_file.position(&sink.name), unassigned_file };
+        let deliverer = RecordDeliverer {
+            sink,
+            receiver,
+            retry,
+            position: state_file.position(&sink.name),
+            unassigned_file,
+        };
         followers.push(async move {
-            let result = Box::pin(Follower::new(source, deliverer).follow()).await;
+            let result = Box::pin(SinkFollower::new(source, deliverer).follow()).await;
             match (result, options.run_once_timeout) {
                 (Err(error), Some(_)) => Ok(Some((sink.name.clone(), error))),
-                // In continuous mode a sink only stops on a disk or cluster error. These affect all sinks, so fail the
-                // whole run.
+                // In continuous mode, a sink stops only on a disk or cluster error. Such errors affect all sinks, so
+                // fail the whole run.
                 (result, _) => result.map(|()| None),
             }
         });
@@ -74,11 +79,11 @@ pub async fn check(config: &Config, source: &impl UsageSource) -> Result<Vec<Che
         read_chunk(source, &extent, origin, (end.0 - 1).into(), end).await?;
     }
     let cluster = &extent.cluster;
-    let checks = config.sinks.iter().map(|sink| async move {
+    let check_futures = config.sinks.iter().map(|sink| async move {
         let result = async { Receiver::new(sink)?.check(cluster).await }.await;
         CheckResult { sink: sink.name.clone(), result }
     });
-    Ok(join_all(checks).await)
+    Ok(join_all(check_futures).await)
 }
 
 /// The delivery status of a sink.

@@ -53,8 +53,8 @@ impl UsageSource for Client {
     async fn extent(&self) -> Result<StreamExtent, SinkError> {
         let admin = self.admin();
         let mut lanes = Box::pin(admin.list_lanes(USAGE_STREAM)).await;
-        // The server's error names only the permission to list lanes, but a sink needs the `consume` permission. If
-        // that is missing too, report it instead.
+        // Listing lanes may be denied, but the permission that a sink really needs is `consume`. If `consume` is
+        // missing too, name that permission in the error instead.
         if let Err(SdkError::Refused(rejection)) = &mut lanes
             && rejection.reason == Reason::PermissionDenied
             && let Ok(access) =
@@ -84,7 +84,8 @@ impl UsageSource for Client {
         from: Offset,
         until: Offset,
     ) -> Result<Vec<Bytes>, SinkError> {
-        // A subscription covers all lanes, so start every lane except `origin`'s at its end.
+        // A subscription covers all lanes. To read only the lane of `origin`, start every other lane at its end
+        // offset.
         let mut cursor = Cursor::start(extent.stream);
         extent.lane_ends.iter().for_each(|(origin, end)| cursor.set(*origin, Partition(0), *end));
         cursor.set(origin, Partition(0), from);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::error::SinkError;
-use crate::position::Position;
+use crate::position::ExportPosition;
 
 const STATE_FILE_VERSION: u32 = 1;
 
@@ -28,7 +28,7 @@ pub(crate) struct State {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SinkState {
     kind: String,
-    pub position: Position,
+    pub position: ExportPosition,
     pub sent: u64,
     pub passed_over: u64,
     /// All regions' usage before this time has been delivered.
@@ -125,7 +125,7 @@ impl StateFile {
         self.update_and_save(|state| state.cluster = Some(cluster.to_owned()))
     }
 
-    pub fn position(&self, sink: &str) -> Position {
+    pub fn position(&self, sink: &str) -> ExportPosition {
         self.state.borrow().sinks.get(sink).map(|sink| sink.position.clone()).unwrap_or_default()
     }
 
@@ -138,8 +138,8 @@ impl StateFile {
         change(&mut state);
         if state != *self.state.borrow() {
             let bytes = serde_json::to_vec_pretty(&state).map_err(std::io::Error::from);
-            let write_result =
-                bytes.and_then(|bytes| meridian_files::replace(&self.path, &bytes, ReadAccess::Owner));
+            let write_result = bytes
+                .and_then(|bytes| meridian_files::replace_atomically(&self.path, &bytes, ReadAccess::Owner));
             write_result.map_err(|error| SinkError::file(&self.path, &error))?;
             self.state.replace(state);
         }

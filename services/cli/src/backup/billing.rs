@@ -3,7 +3,7 @@
 use meridian_backup::BackupError;
 use meridian_billing_cli::invoice::export::OutputArgs;
 use meridian_billing_cli::invoice::{page, selector};
-use meridian_billing_cli::usage::Query;
+use meridian_billing_cli::usage::UsageQuery;
 use meridian_ledger::{Ledger, OutOfOrderError};
 use meridian_rating::Month;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
@@ -20,7 +20,7 @@ pub struct UsageArgs {
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
     #[command(flatten)]
-    query: Query,
+    query: UsageQuery,
 }
 
 /// `backup invoices`.
@@ -87,7 +87,7 @@ pub async fn list_invoices(args: InvoicesArgs) -> Outcome {
         ledger.facts().invoices().iter().rev().map(|document| meridian_invoice::summary(document)).collect();
     match args.source.json {
         true => summaries.iter().try_for_each(|invoice| output::json(&page::summary_json(invoice)))?,
-        false => output::text(page::list_page(&summaries).text())?,
+        false => output::text(page::render_list(&summaries).text())?,
     }
     Ok(Exit::Ok)
 }

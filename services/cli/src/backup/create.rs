@@ -39,11 +39,11 @@ pub async fn run(args: Args) -> Outcome {
     .map_err(to_failure)?;
     let BackupSummary {
         backup_number,
-        cluster,
-        streams,
-        inaccessible_streams,
-        events,
-        new_events,
+        cluster_uuid,
+        stream_count,
+        inaccessible_stream_count,
+        event_count,
+        new_event_count,
         new_bytes,
         omissions,
         ..
@@ -53,39 +53,43 @@ pub async fn run(args: Args) -> Outcome {
         &location,
         backup_number,
         &summary.deleted_streams,
-        &summary.retained_elsewhere,
+        &summary.older_events_by_region,
         &summary.unreachable_regions,
     );
     if args.destination.json {
         output::json(&json!({
-            "backup": backup_number, "cluster": cluster, "streams": streams, "groups": summary.groups, "unseen": inaccessible_streams, "events": events,
-            "new_events": new_events, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_streams, "deleted": streams_json(&summary.deleted_streams),
-            "kept_elsewhere": summary.retained_elsewhere.iter().map(|(region, entries)| (region, streams_json(entries))).collect::<BTreeMap<_, _>>(),
+            "backup": backup_number, "cluster": cluster_uuid, "streams": stream_count, "groups": summary.group_count, "unseen": inaccessible_stream_count, "events": event_count,
+            "new_events": new_event_count, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_stream_count, "deleted": streams_json(&summary.deleted_streams),
+            "kept_elsewhere": summary.older_events_by_region.iter().map(|(region, entries)| (region, streams_json(entries))).collect::<BTreeMap<_, _>>(),
         }))?;
     } else {
         output::line(format_args!(
             "backup {backup_number} in {}: {}, {}; new: {} ({})",
             location.name(),
-            human::pluralise(streams as u64, "stream"),
-            human::events(events),
-            human::events(new_events),
+            human::pluralise(stream_count as u64, "stream"),
+            human::events(event_count),
+            human::events(new_event_count),
             human::bytes(new_bytes)
         ))?;
     }
-    if inaccessible_streams > 0 {
+    if inaccessible_stream_count > 0 {
         eprintln!(
             "meridian: cannot back up {}: permission denied. For the next backup, use credentials that \
              can read all streams",
-            human::pluralise(inaccessible_streams as u64, "stream")
+            human::pluralise(inaccessible_stream_count as u64, "stream")
         );
     }
-    if summary.incomplete_streams > 0 {
-        let streams = human::pluralise(summary.incomplete_streams as u64, "stream");
+    if summary.incomplete_stream_count > 0 {
+        let stream_count = human::pluralise(summary.incomplete_stream_count as u64, "stream");
         eprintln!(
-            "meridian: backup {backup_number} was created but is incomplete: events may be missing from {streams}"
+            "meridian: backup {backup_number} was created but is incomplete: events may be missing from {stream_count}"
         );
     }
-    Ok(if inaccessible_streams > 0 || summary.incomplete_streams > 0 { Exit::CheckFailed } else { Exit::Ok })
+    Ok(if inaccessible_stream_count > 0 || summary.incomplete_stream_count > 0 {
+        Exit::CheckFailed
+    } else {
+        Exit::Ok
+    })
 }
 
 /// Warns about data that the user may expect in this backup but that it lacks.

@@ -65,9 +65,9 @@ async fn run_interruptible(work: impl Future<Output = Outcome>) -> Outcome {
     let signals = Signals::listen()?;
     tokio::select! {
         outcome = work => outcome,
-        exit = signals.wait() => {
+        exit_code = signals.wait() => {
             eprintln!("meridian: interrupted; run the same command again to resume without duplicating data");
-            Ok(exit)
+            Ok(exit_code)
         }
     }
 }
@@ -118,7 +118,7 @@ impl RegionArgs {
 
 /// Chooses the exit code and the message for `error`.
 fn to_failure(error: BackupError) -> Failure {
-    let exit = match error {
+    let exit_code = match error {
         BackupError::Client(error) => return error.into(),
         BackupError::Consume(error) => return error.into(),
         BackupError::Publish(error) => return error.into(),
@@ -128,7 +128,7 @@ fn to_failure(error: BackupError) -> Failure {
         BackupError::Store { kind: StoreErrorKind::Unreachable, .. } => Exit::Unreachable,
         BackupError::Store { .. } => Exit::Rejected,
     };
-    Failure { exit, message: error.to_string() }
+    Failure { exit: exit_code, message: error.to_string() }
 }
 
 /// Returns a callback that prints progress at most once per `PROGRESS_INTERVAL`.
@@ -147,11 +147,11 @@ fn progress_printer(verb: &'static str) -> impl Fn(Progress) + Sync {
 
 /// Formats streams with their event counts, such as `default/orders (4,030 events), …`.
 fn format_streams(streams: &[StreamEventCount]) -> String {
-    let entries = streams
+    let stream_labels = streams
         .iter()
         .take(MAX_LISTED_ITEMS)
         .map(|entry| format!("{} ({})", entry.stream, human::events(entry.events)));
-    let mut names: Vec<String> = entries.collect();
+    let mut names: Vec<String> = stream_labels.collect();
     if streams.len() > MAX_LISTED_ITEMS {
         names.push(format!("and {} more (--json lists all)", streams.len() - MAX_LISTED_ITEMS));
     }

@@ -38,7 +38,7 @@ fn parse_keep_last(text: &str) -> Result<NonZeroUsize, String> {
 
 pub async fn run(args: Args) -> Outcome {
     let location = args.common.location_args.location()?;
-    let keep_policy = KeepPolicy { latest_count: args.keep_last, max_age: args.keep_within };
+    let keep_policy = KeepPolicy { latest_backup_count: args.keep_last, max_age: args.keep_within };
     let plan = meridian_backup::plan_prune(&location, keep_policy).await.map_err(to_failure)?;
     let should_remove = !args.dry_run && !plan.is_empty();
     let should_prompt = should_remove && !args.yes && prompt::is_interactive();
@@ -57,9 +57,9 @@ pub async fn run(args: Args) -> Outcome {
     }
     if args.common.json {
         let backups = plan.backups.iter().map(|backup| {
-            let BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } = backup;
+            let BackupInfo { number, begun_at_ms, region, stream_count, event_count, is_complete, is_kept } = backup;
             json!({
-                "backup": number, "begun_at_ms": begun_at_ms, "region": region, "streams": streams, "events": events, "whole": is_complete,
+                "backup": number, "begun_at_ms": begun_at_ms, "region": region, "streams": stream_count, "events": event_count, "whole": is_complete,
                 "kept": is_kept,
             })
         });
@@ -79,23 +79,25 @@ fn render_plan(plan: &PrunePlan) -> Page {
         "{:>6}  {:<20}  {:<12} {:>8} {:>14}",
         "BACKUP", "STARTED", "REGION", "STREAMS", "EVENTS"
     ));
-    for BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } in &plan.backups {
+    for BackupInfo { number, begun_at_ms, region, stream_count, event_count, is_complete, is_kept } in
+        &plan.backups
+    {
         page.line(format_args!(
             "{number:>6}  {:<20}  {region:<12} {:>8} {:>14}  {}{}",
             timestamp::format_utc(*begun_at_ms),
-            human::count(*streams as u64),
-            human::count(*events),
+            human::count(*stream_count as u64),
+            human::count(*event_count),
             if *is_kept { "keep" } else { "remove" },
             if *is_complete { "" } else { ", DAMAGED" }
         ));
     }
     let removed_count = plan.backups.iter().filter(|backup| !backup.is_kept).count() as u64;
-    let bytes = human::bytes(plan.freed_bytes);
+    let freed_size_text = human::bytes(plan.freed_bytes);
     page.line(match removed_count {
         0 if plan.is_empty() => "there are no backups or unreferenced data to remove".to_owned(),
-        0 => format!("pruning removes {bytes} of data that no backup needs"),
+        0 => format!("pruning removes {freed_size_text} of data that no backup needs"),
         _ => format!(
-            "pruning removes {} of {} and frees {bytes}",
+            "pruning removes {} of {} and frees {freed_size_text}",
             human::count(removed_count),
             human::pluralise(plan.backups.len() as u64, "backup")
         ),

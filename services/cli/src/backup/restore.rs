@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_backup::{
-    Finding, InvoiceNumbers, InvoicedThrough, RestoreOptions, RestorePlan, RestoreSummary, StreamState,
+    Finding, InvoiceNumbers, LastInvoicedMonth, RestoreOptions, RestorePlan, RestoreSummary, StreamState,
     TermsBack,
 };
 use meridian_terminal::exit::{Exit, Failure, Outcome};
@@ -48,17 +48,23 @@ pub struct Args {
 pub async fn run(args: Args) -> Outcome {
     let timeout = args.source.location_args.timeout;
     let client = args.target.client(timeout)?;
-    let store = args.source.location_args.location()?;
-    let selection = RestoreOptions {
+    let backup_location = args.source.location_args.location()?;
+    let restore_options = RestoreOptions {
         backup_number: args.backup,
         tenant: args.tenant.map(|name| name.to_string()),
         stream: args.stream.map(|name| name.to_string()),
         new_stream_name: args.rename.map(|name| name.to_string()),
         is_missing_only: args.missing_only,
     };
-    let plan = meridian_backup::plan(&store, &client, &selection, timeout, &progress_printer("checked"))
-        .await
-        .map_err(to_failure)?;
+    let plan = meridian_backup::plan_restore(
+        &backup_location,
+        &client,
+        &restore_options,
+        timeout,
+        &progress_printer("checked"),
+    )
+    .await
+    .map_err(to_failure)?;
     print_missing(&plan.gap_messages);
     if args.dry_run {
         return print_plan(&plan, args.source.json);
@@ -85,23 +91,23 @@ pub async fn run(args: Args) -> Outcome {
         || !summary.rejection_messages.is_empty()
         || !summary.groups.failure_messages.is_empty();
     if args.source.json {
-        let (accounts, grants) = (plan.service_accounts, plan.grants);
+        let (service_accounts_text, grants) = (plan.service_account_count, plan.grant_count);
         output::json(&json!({
-            "backup": plan.backup_number, "streams": summary.streams, "published": summary.events, "service_accounts": accounts, "grants": grants,
+            "backup": plan.backup_number, "streams": summary.stream_count, "published": summary.published_event_count, "service_accounts": service_accounts_text, "grants": grants,
             "passed_by": findings_json(&summary.skipped_streams), "damaged": findings_json(&summary.damaged_streams), "too_large": findings_json(&summary.oversized_event_streams),
             "terms": plan.billing_counts, "refused": summary.rejection_messages, "lacking": plan.gap_messages,
             "groups": summary.groups.restored_count, "repeated": summary.groups.redelivered_events, "failed_groups": summary.groups.failure_messages,
-            "not_redrivable": summary.groups.not_redrivable, "invoiced_through": summary.invoiced_through,
+            "not_redrivable": summary.groups.orphaned_dead_letters, "invoiced_through": summary.invoiced_through,
         }))?;
     } else {
         output::line(format_args!(
             "backup {} restored{}: {}, {} published; {}, {}{}{}",
             plan.backup_number,
             if !has_failed && summary.skipped_streams.is_empty() { "" } else { " in part" },
-            human::pluralise(summary.streams as u64, "stream"),
-            human::events(summary.events),
-            human::pluralise(plan.service_accounts as u64, "service account"),
-            human::pluralise(plan.grants as u64, "grant"),
+            human::pluralise(summary.stream_count as u64, "stream"),
+            human::events(summary.published_event_count),
+            human::pluralise(plan.service_account_count as u64, "service account"),
+            human::pluralise(plan.grant_count as u64, "grant"),
             format_billing_counts(plan.billing_counts),
             format_groups(summary.groups.restored_count)
         ))?;
@@ -119,7 +125,7 @@ pub async fn run(args: Args) -> Outcome {
             );
         }
     }
-    if plan.service_accounts > 0 {
+    if plan.service_account_count > 0 {
         eprintln!("API keys are not backed up: create new ones with `meridian api-key create`");
     }
     if plan.billing_counts.begins_metering {
@@ -138,7 +144,7 @@ pub async fn run(args: Args) -> Outcome {
         }
         None => {}
     }
-    for (organisation, InvoicedThrough { month, carried_over }) in &summary.invoiced_through {
+    for (organisation, LastInvoicedMonth { month, carried_over }) in &summary.invoiced_through {
         let invoiced_notice =
             format!("{} is already invoiced through {}", human::escape(organisation), human::escape(month));
         if *carried_over {
@@ -157,8 +163,8 @@ pub async fn run(args: Args) -> Outcome {
 }
 
 /// Formats the non-zero counts of restored billing objects, such as `, 1 organisation, 2 quotas`.
-fn format_billing_counts(terms: TermsBack) -> String {
-    let non_zero_counts = terms.counts().into_iter().filter(|(count, _)| *count > 0);
+fn format_billing_counts(billing_counts: TermsBack) -> String {
+    let non_zero_counts = billing_counts.counts().into_iter().filter(|(count, _)| *count > 0);
     non_zero_counts.map(|(count, noun)| format!(", {}", human::pluralise(count as u64, noun))).collect()
 }
 
@@ -193,7 +199,7 @@ fn print_warnings(
              unprocessed event"
         );
     }
-    for (queue, dead_letters) in &groups.not_redrivable {
+    for (queue, dead_letters) in &groups.orphaned_dead_letters {
         let dead_letters = human::pluralise(*dead_letters as u64, "dead letter");
         eprintln!(
             "{queue}: {dead_letters} cannot be redriven, because the original events are not in the \
@@ -255,9 +261,9 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         StreamState::Conflict(reason) if skip_conflicts => format!("stays as it is: {reason}"),
         StreamState::Conflict(reason) | StreamState::Damaged(reason) => format!("cannot come back: {reason}"),
     };
-    // The table's wording for each state. It differs from `json_state`, whose strings must not change because scripts
-    // parse them.
-    let action = |state: &StreamState| match state {
+    // Describes each stream's state for the table. The wording differs from `json_state`, whose strings must not
+    // change because scripts parse them.
+    let describe_action = |state: &StreamState| match state {
         StreamState::New => "create and restore".to_owned(),
         StreamState::Empty => "restore into the empty stream".to_owned(),
         StreamState::Partial(events) => format!("resume after {}", human::events(*events)),
@@ -272,11 +278,11 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
     });
     if as_json {
         let streams = plan.streams.iter().map(|stream| {
-            json!({ "tenant": stream.tenant, "stream": stream.name, "events": stream.events, "what": json_state(&stream.state) })
+            json!({ "tenant": stream.tenant, "stream": stream.name, "events": stream.event_count, "what": json_state(&stream.state) })
         });
         output::json(&json!({
-            "backup": plan.backup_number, "cluster": plan.cluster, "possible": can_restore, "streams": streams.collect::<Vec<_>>(),
-            "service_accounts": plan.service_accounts, "grants": plan.grants, "terms": plan.billing_counts, "groups": plan.groups,
+            "backup": plan.backup_number, "cluster": plan.cluster_uuid, "possible": can_restore, "streams": streams.collect::<Vec<_>>(),
+            "service_accounts": plan.service_account_count, "grants": plan.grant_count, "terms": plan.billing_counts, "groups": plan.group_count,
             "lacking": plan.gap_messages,
         }))?;
     } else {
@@ -285,16 +291,16 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
             let name = format!("{}/{}", stream.tenant, stream.name);
             output::line(format_args!(
                 "{name:<40} {:>14}  {}",
-                human::count(stream.events),
-                action(&stream.state)
+                human::count(stream.event_count),
+                describe_action(&stream.state)
             ))?;
         }
-        let accounts = human::pluralise(plan.service_accounts as u64, "service account");
+        let service_accounts_text = human::pluralise(plan.service_account_count as u64, "service account");
         output::line(format_args!(
-            "{accounts}, {}{}{}",
-            human::pluralise(plan.grants as u64, "grant"),
+            "{service_accounts_text}, {}{}{}",
+            human::pluralise(plan.grant_count as u64, "grant"),
             format_billing_counts(plan.billing_counts),
-            format_groups(plan.groups)
+            format_groups(plan.group_count)
         ))?;
         if plan.billing_counts.begins_metering {
             eprintln!("{METERING_RESTART_NOTICE}");

@@ -25,16 +25,17 @@ pub struct Args {
 pub async fn run(args: Args) -> Outcome {
     let timeout = args.source.location_args.timeout;
     let client = args.against_cluster.then(|| args.target.client(timeout)).transpose()?;
-    let store = args.source.location_args.location()?;
-    let progress = progress_printer("verified");
-    let report = meridian_backup::verify(&store, args.backup, client.as_ref(), timeout, &progress)
-        .await
-        .map_err(to_failure)?;
+    let backup_location = args.source.location_args.location()?;
+    let print_progress = progress_printer("verified");
+    let report =
+        meridian_backup::verify(&backup_location, args.backup, client.as_ref(), timeout, &print_progress)
+            .await
+            .map_err(to_failure)?;
     let VerifyReport {
-        number,
-        cluster,
-        streams,
-        events,
+        backup_number,
+        cluster_uuid,
+        stream_count,
+        event_count,
         bytes,
         matched_events,
         omissions,
@@ -51,18 +52,18 @@ pub async fn run(args: Args) -> Outcome {
             .map(|finding| json!({ "stream": finding.stream, "what": finding.message }))
             .collect();
         output::json(&json!({
-            "backup": number, "cluster": cluster, "whole": findings.is_empty(), "streams": streams, "events": events, "bytes": bytes,
+            "backup": backup_number, "cluster": cluster_uuid, "whole": findings.is_empty(), "streams": stream_count, "events": event_count, "bytes": bytes,
             "same_in_cluster": matched_events, "lacking": omissions, "findings": findings,
         }))?;
     } else {
-        let state = if findings.is_empty() { "intact" } else { "NOT INTACT" };
-        let matched_events =
-            matched_events.map(|events| format!("; identical in the cluster: {}", human::events(events)));
+        let integrity_label = if findings.is_empty() { "intact" } else { "NOT INTACT" };
+        let matched_events = matched_events
+            .map(|event_count| format!("; identical in the cluster: {}", human::events(event_count)));
         output::line(format_args!(
-            "backup {number} in {} is {state}: {}, {} ({}){}",
-            store.name(),
-            human::pluralise(streams as u64, "stream"),
-            human::events(events),
+            "backup {backup_number} in {} is {integrity_label}: {}, {} ({}){}",
+            backup_location.name(),
+            human::pluralise(stream_count as u64, "stream"),
+            human::events(event_count),
             human::bytes(bytes),
             matched_events.unwrap_or_default()
         ))?;

@@ -138,8 +138,9 @@ mod tests {
         let mut root = with_candidates(Cli::command());
         root.build();
         let has_candidates = |path: &str, id: &str| {
-            let find = |command: &Command, name: &str| command.find_subcommand(name).unwrap().clone();
-            let command = path.split(' ').fold(root.clone(), |command, name| find(&command, name));
+            let find_subcommand =
+                |command: &Command, name: &str| command.find_subcommand(name).unwrap().clone();
+            let command = path.split(' ').fold(root.clone(), |command, name| find_subcommand(&command, name));
             let arg = command.get_arguments().find(|arg| arg.get_id() == id).unwrap();
             arg.get::<ArgValueCandidates>().is_some()
         };

@@ -43,12 +43,12 @@ pub enum KeyDefault {
 
 /// Returns all tables of `node.toml`, in the order in which `NodeConfig` declares them.
 pub fn sections() -> Vec<ConfigSection> {
-    let schema = |settings: SchemaSettings| {
+    let generate_schema = |settings: SchemaSettings| {
         let settings = settings.with(|settings| settings.inline_subschemas = true);
         settings.into_generator().into_root_schema_for::<NodeConfig>().to_value()
     };
-    let de_schema = schema(SchemaSettings::default().for_deserialize());
-    let ser_schema = schema(SchemaSettings::default().for_serialize());
+    let de_schema = generate_schema(SchemaSettings::default().for_deserialize());
+    let ser_schema = generate_schema(SchemaSettings::default().for_serialize());
     let mut sections = Vec::new();
     for name in property_names(&de_schema, &ser_schema) {
         let (de_schema, ser_schema) = (&de_schema["properties"][name], &ser_schema["properties"][name]);
@@ -115,7 +115,7 @@ fn add_section(
 }
 
 fn parse_key(name: &str, schema: &Value, is_required: bool) -> ConfigKey {
-    let kind = type_name(schema);
+    let type_label = type_name(schema);
     let default = match (&schema["x-default"], &schema["default"]) {
         (Value::String(text), _) => KeyDefault::Described(text.clone()),
         (_, Value::Null) if is_required => KeyDefault::Required,
@@ -126,7 +126,13 @@ fn parse_key(name: &str, schema: &Value, is_required: bool) -> ConfigKey {
         (_, value) => KeyDefault::Value(value.to_string()),
     };
     let example = schema["examples"].get(0).map(Value::to_string);
-    ConfigKey { name: name.to_owned(), type_name: kind, default, example, description: description(schema) }
+    ConfigKey {
+        name: name.to_owned(),
+        type_name: type_label,
+        default,
+        example,
+        description: description(schema),
+    }
 }
 
 fn type_name(schema: &Value) -> String {
@@ -139,8 +145,8 @@ fn type_name(schema: &Value) -> String {
         return names.join(" or ");
     }
     // The JSON schema of an optional value has `type: [T, null]`, so take the first.
-    let kind = schema["type"].get(0).unwrap_or(&schema["type"]);
-    match (schema["format"].as_str(), kind.as_str()) {
+    let json_type = schema["type"].get(0).unwrap_or(&schema["type"]);
+    match (schema["format"].as_str(), json_type.as_str()) {
         (Some(unit @ ("size" | "duration")), _) => unit.to_owned(),
         (_, Some("boolean")) => "true or false".to_owned(),
         (_, Some("integer")) => "number".to_owned(),
@@ -179,20 +185,40 @@ mod tests {
         let section = |header: &str| sections.iter().find(|section| section.header == header).unwrap();
         let headers: Vec<&str> = sections.iter().map(|section| section.header.as_str()).take(4).collect();
         assert_eq!(headers, ["[node]", "[cluster]", "[[cluster.regions]]", "[[cluster.nodes]]"]);
-        let names: Vec<&str> = section("[placement]").keys.iter().map(|key| key.name.as_str()).collect();
+        let names: Vec<&str> = section("[placement]")
+            .keys
+            .iter()
+            .map(|type_and_default_of| type_and_default_of.name.as_str())
+            .collect();
         assert_eq!(names[..3], ["heartbeat", "election_min", "election_max"]);
-        let key = |header: &str, name: &str| {
-            let key = section(header).keys.iter().find(|key| key.name == name).unwrap();
-            (key.type_name.clone(), format!("{:?}", key.default))
+        let type_and_default_of = |header: &str, name: &str| {
+            let type_and_default_of = section(header)
+                .keys
+                .iter()
+                .find(|type_and_default_of| type_and_default_of.name == name)
+                .unwrap();
+            (type_and_default_of.type_name.clone(), format!("{:?}", type_and_default_of.default))
         };
         let expected = |kind: &str, default: KeyDefault| (kind.to_owned(), format!("{default:?}"));
-        let value = |text: &str| KeyDefault::Value(text.to_owned());
-        assert_eq!(key("[node]", "id"), expected("number", KeyDefault::Required));
-        assert_eq!(key("[node]", "advertise_peer"), expected("text", KeyDefault::Absent));
-        assert_eq!(key("[limits]", "tail_bytes"), expected("size", value("\"32MiB\"")));
-        assert_eq!(key("[raft]", "heartbeat"), expected("duration", value("\"500ms\"")));
-        assert_eq!(key("[listen]", "insecure_non_loopback"), expected("true or false", value("false")));
-        assert_eq!(key("[log]", "format"), expected("`\"text\"` or `\"json\"`", value("\"text\"")));
+        let default_value = |text: &str| KeyDefault::Value(text.to_owned());
+        assert_eq!(type_and_default_of("[node]", "id"), expected("number", KeyDefault::Required));
+        assert_eq!(type_and_default_of("[node]", "advertise_peer"), expected("text", KeyDefault::Absent));
+        assert_eq!(
+            type_and_default_of("[limits]", "tail_bytes"),
+            expected("size", default_value("\"32MiB\""))
+        );
+        assert_eq!(
+            type_and_default_of("[raft]", "heartbeat"),
+            expected("duration", default_value("\"500ms\""))
+        );
+        assert_eq!(
+            type_and_default_of("[listen]", "insecure_non_loopback"),
+            expected("true or false", default_value("false"))
+        );
+        assert_eq!(
+            type_and_default_of("[log]", "format"),
+            expected("`\"text\"` or `\"json\"`", default_value("\"text\""))
+        );
         assert_eq!(section("[wan]").map_value_type.as_deref(), Some("duration"));
     }
 }

@@ -71,7 +71,7 @@ fn validate(file: &Path) -> Vec<String> {
 
 /// Generates a `node.toml` that sets only the required keys and shows the others as comments.
 pub fn render_example() -> String {
-    let mut text = EXAMPLE_HEADER.to_owned();
+    let mut example_toml = EXAMPLE_HEADER.to_owned();
     for section in sections() {
         let keys: Vec<(&ConfigKey, String)> =
             section.keys.iter().filter_map(|key| Some((key, format_key_line(key)?))).collect();
@@ -79,13 +79,13 @@ pub fn render_example() -> String {
         if keys.is_empty() {
             continue;
         }
-        text += &format!("\n{}{}\n", wrap_comment(&section.description), section.header);
+        example_toml += &format!("\n{}{}\n", wrap_comment(&section.description), section.header);
         for (index, (key, line)) in keys.into_iter().enumerate() {
             let separator = if index == 0 { "" } else { "\n" };
-            text += &format!("{separator}{}{line}\n", wrap_comment(&key.description));
+            example_toml += &format!("{separator}{}{line}\n", wrap_comment(&key.description));
         }
     }
-    text
+    example_toml
 }
 
 fn format_key_line(key: &ConfigKey) -> Option<String> {
@@ -131,11 +131,12 @@ mod tests {
         // Check that the example still parses with its keys uncommented. The `advertise_` keys stay commented out,
         // because founding nodes do not set them.
         let parse_uncommented = |should_uncomment: &dyn Fn(&str) -> bool| {
-            let line = |line| match uncomment_key_line(line) {
-                Some(key) if should_uncomment(key) => key,
-                _ => line,
-            };
-            parse(&example_with_uuid.lines().map(line).collect::<Vec<_>>().join("\n"))
+            let uncomment_if_selected =
+                |uncomment_if_selected| match uncomment_key_line(uncomment_if_selected) {
+                    Some(key) if should_uncomment(key) => key,
+                    _ => uncomment_if_selected,
+                };
+            parse(&example_with_uuid.lines().map(uncomment_if_selected).collect::<Vec<_>>().join("\n"))
         };
         let keys: Vec<ConfigKey> = sections().into_iter().flat_map(|section| section.keys).collect();
         let is_default = |name: &str| {

@@ -52,7 +52,7 @@ fn timeout_failure(quotas: &[v1::QuotaStanding], idle_time: Duration) -> Failure
     };
     let message = format!(
         "timed out after {} without an event, {reason}. Use --print-cursor to get a position to resume from",
-        human::time(idle_time)
+        human::format_duration(idle_time)
     );
     Failure { exit, message }
 }

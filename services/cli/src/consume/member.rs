@@ -31,8 +31,8 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     if let Some(scope) = args.scope {
         options = options.scope(GroupScope::from(scope));
     }
-    // Fetch the stream's end offsets before joining the group, because a member that joins and then fails blocks the
-    // other members.
+    // Fetch the stream's end offsets before joining the group. If the fetch failed after joining, this member would
+    // block the other members.
     let end_cursor = match args.until_caught_up {
         true => {
             let latest = client.latest(&args.stream).await;
@@ -80,8 +80,8 @@ async fn read_and_print(
     signals: &Signals,
 ) -> Outcome {
     let mut remaining_events = args.limit.unwrap_or(u64::MAX);
-    let interval = if end_offsets.is_some() { CATCH_UP_COMMIT_INTERVAL } else { COMMIT_INTERVAL };
-    let mut next_commit_at = Instant::now() + interval;
+    let commit_interval = if end_offsets.is_some() { CATCH_UP_COMMIT_INTERVAL } else { COMMIT_INTERVAL };
+    let mut next_commit_at = Instant::now() + commit_interval;
     let mut active_region = None;
     let mut stdout_closed = std::pin::pin!(output::stdout_closed());
     while remaining_events > 0 {
@@ -96,7 +96,7 @@ async fn read_and_print(
                     return Ok(Exit::Ok);
                 }
             }
-            next_commit_at = Instant::now() + interval;
+            next_commit_at = Instant::now() + commit_interval;
         }
         // Buffer output while events are ready, and flush before waiting for more.
         let item = match consumer.next_item().now_or_never() {
@@ -138,11 +138,11 @@ impl EndOffsets {
             group.partitions.iter().filter(has_no_lag).map(|row| row.partition).collect();
         let cursor = Cursor::from_bytes(&group.cursor).ok();
         self.0.retain(|lane, next_offset| {
-            let is_passed = cursor.as_ref().is_some_and(|cursor| {
+            let is_lane_finished = cursor.as_ref().is_some_and(|cursor| {
                 // A different stream id means that the stream was recreated, so the old lane has nothing left to read.
                 cursor.stream != lane.stream || cursor.next(lane.origin, lane.partition) >= *next_offset
             });
-            !is_passed && !finished_partitions.contains(&lane.partition.0)
+            !is_lane_finished && !finished_partitions.contains(&lane.partition.0)
         });
     }
 }

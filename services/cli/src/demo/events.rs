@@ -8,8 +8,8 @@ use meridian_terminal::exit::Failure;
 use meridian_types::murmur2;
 use tokio::sync::mpsc;
 
-/// The source of the demo's events. Each event is published in one region, and all events with the same key in the same
-/// region.
+/// The source of the demo's events. Each event is published in exactly one region, and events with the same key go to
+/// the same region.
 #[derive(Clone, Debug)]
 pub struct EventSource {
     /// Description shown to the user.
@@ -109,10 +109,10 @@ impl RegionEvents {
                 }
             },
             Self::Generated(_, 0) => Ok(None),
-            Self::Generated(shop, remaining) => {
-                let count = (*remaining).min(64);
-                *remaining -= count;
-                Ok(Some((0..count).map(|_| shop.next()).collect()))
+            Self::Generated(generator, remaining) => {
+                let event_count = (*remaining).min(64);
+                *remaining -= event_count;
+                Ok(Some((0..event_count).map(|_| generator.next()).collect()))
             }
         }
     }
@@ -224,19 +224,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shop_emits_order_steps_in_sequence() {
-        let mut shop = OrderGenerator::new("eu", 1);
-        let mut steps: HashMap<String, usize> = HashMap::new();
+    fn generator_emits_order_steps_in_sequence() {
+        let mut generator = OrderGenerator::new("eu", 1);
+        let mut steps_by_order: HashMap<String, usize> = HashMap::new();
         for _ in 0..5_000 {
-            let line = shop.next();
+            let line = generator.next();
             let json: serde_json::Value = serde_json::from_slice(&line.event.value.unwrap()).unwrap();
             let order = json["order"].as_str().unwrap().to_owned();
             assert_eq!(order.as_bytes(), &line.event.key.unwrap()[..]);
-            let step = steps.entry(order).or_default();
+            let step = steps_by_order.entry(order).or_default();
             assert_eq!(json["event"], ORDER_STEPS[*step]);
             *step += 1;
         }
-        assert!(steps.len() > 500);
+        assert!(steps_by_order.len() > 500);
     }
 
     #[tokio::test]
@@ -251,17 +251,17 @@ mod tests {
             let mut numbers = Vec::new();
             for region in 0..3 {
                 let mut events = source.read(region, "x").unwrap();
-                let mut count = 0;
+                let mut event_count = 0;
                 while let Some(chunk) = events.next().await.unwrap() {
                     for line in chunk {
-                        count += 1;
+                        event_count += 1;
                         numbers.push(line.line_number);
                         if let Some(key) = line.event.key {
                             assert_eq!(*key_regions.entry(key).or_insert(region), region);
                         }
                     }
                 }
-                assert_eq!(count, source.events_per_region[region]);
+                assert_eq!(event_count, source.events_per_region[region]);
             }
             numbers.sort_unstable();
             assert_eq!(numbers, (1..=1000).collect::<Vec<_>>());

@@ -61,8 +61,8 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let stop = CancellationToken::new();
-    Signals::cancel_on_signal(stop.clone())?;
+    let shutdown_token = CancellationToken::new();
+    Signals::cancel_on_signal(shutdown_token.clone())?;
     let (dir, keep_data_dir) = match &args.data {
         Some(dir) if dir.join("dev.json").exists() => {
             let dir = dir.display();
@@ -79,7 +79,7 @@ pub async fn run(args: Args) -> Outcome {
     };
     let outcome = tokio::select! {
         outcome = Demo::run(&args, source, &dir) => outcome,
-        () = stop.cancelled() => Err(Failure { exit: Exit::Interrupted, message: "interrupted".to_owned() }),
+        () = shutdown_token.cancelled() => Err(Failure { exit: Exit::Interrupted, message: "interrupted".to_owned() }),
     };
     let succeeded = matches!(outcome, Ok(Exit::Ok));
     if succeeded && !keep_data_dir {
@@ -93,24 +93,24 @@ pub async fn run(args: Args) -> Outcome {
 struct Demo {
     cluster: LocalCluster,
     clients: Vec<Client>,
-    screen: Arc<ProgressDisplay>,
+    progress_display: Arc<ProgressDisplay>,
 }
 
 impl Demo {
     async fn run(args: &Args, source: EventSource, dir: &Path) -> Outcome {
-        let screen = Arc::new(ProgressDisplay::new());
-        screen.println(format!(
+        let progress_display = Arc::new(ProgressDisplay::new());
+        progress_display.println(format!(
             "starting regions {} with a simulated WAN: {WAN_ROUND_TRIPS}",
             REGIONS.join(", ")
         ));
-        let cluster = start_cluster(dir, &screen).await?;
+        let cluster = start_cluster(dir, &progress_display).await?;
         if let Some(address) = dev::console_address(&cluster) {
-            screen.println(format!("watch it in a browser: {address}"));
+            progress_display.println(format!("watch it in a browser: {address}"));
         }
         let clients = connect_clients(&cluster)?;
-        let demo = Self { cluster, clients, screen };
+        let demo = Self { cluster, clients, progress_display };
         let outcome = demo.run_scenario(args, source).await;
-        demo.screen.finish();
+        demo.progress_display.finish();
         demo.cluster.stop().await;
         outcome
     }
@@ -122,18 +122,18 @@ impl Demo {
         self.check_round_trips().await?;
 
         let total_events: u64 = source.events_per_region.iter().sum();
-        self.screen.println(format!(
+        self.progress_display.println(format!(
             "publishing {} from {} in all regions concurrently, to one stream with {PARTITIONS} partitions",
             human::events(total_events),
             source.description
         ));
-        self.screen.start_progress(total_events, &REGIONS);
+        self.progress_display.start_progress(total_events, &REGIONS);
         let publishers = Publishers::start(&self.clients, &source, STREAM, args.pace);
         let monitor = watch::start(
             &self.clients,
             STREAM,
             &REGIONS,
-            Arc::clone(&self.screen),
+            Arc::clone(&self.progress_display),
             publishers.ack_counters(),
         );
         let failover_result = self.kill_and_restart(&publishers, total_events).await;
@@ -146,7 +146,7 @@ impl Demo {
             Err(failure) => Err(failure),
         };
         monitor.abort();
-        self.screen.finish();
+        self.progress_display.finish();
         mirror_result?;
         self.verify_regions(total_events).await
     }
@@ -165,10 +165,10 @@ impl Demo {
                     message: format!("timed out measuring the round trip between {from} and {to}"),
                 })??;
                 let configured_rtt = configured_rtt.round_trip(from, to);
-                self.screen.println(format!(
+                self.progress_display.println(format!(
                     "  link {from} -> {to}: round trip {} measured, {} configured",
-                    human::time(measured_rtt),
-                    human::time(configured_rtt)
+                    human::format_duration(measured_rtt),
+                    human::format_duration(configured_rtt)
                 ));
                 if measured_rtt < configured_rtt {
                     too_fast_links.push(format!("{from} -> {to}"));
@@ -178,8 +178,10 @@ impl Demo {
         if too_fast_links.is_empty() {
             return Ok(());
         }
-        let message =
-            format!("the simulated WAN is not adding the configured latency: the measured round trip is too short for {}", too_fast_links.join(", "));
+        let message = format!(
+            "the simulated WAN is not adding the configured latency: the measured round trip is too short for {}",
+            too_fast_links.join(", ")
+        );
         Err(Failure { exit: Exit::CheckFailed, message })
     }
 
@@ -191,40 +193,42 @@ impl Demo {
         self.cluster.kill(&node).await.map_err(dev::to_failure)?;
         let acked_before_kill = publishers.acked_counts();
         let killed_at = Instant::now();
-        self.screen.println(format!(
+        self.progress_display.println(format!(
             "sent SIGKILL to {node}; region {KILLED_REGION} is now down. It had acknowledged {}",
             human::events(acked_before_kill[killed_index])
         ));
 
-        let surviving_total = |acked: &[u64]| sum_except(acked, killed_index);
-        let target_acked = (surviving_total(&acked_before_kill) + total_events / 20)
-            .min(surviving_total(publishers.events_per_region()));
-        publishers.wait_until(STEP_TIMEOUT, |acked| surviving_total(acked) >= target_acked).await?;
+        let sum_surviving_acks = |acked: &[u64]| sum_except(acked, killed_index);
+        let target_acked_count = (sum_surviving_acks(&acked_before_kill) + total_events / 20)
+            .min(sum_surviving_acks(publishers.events_per_region()));
+        publishers.wait_until(STEP_TIMEOUT, |acked| sum_surviving_acks(acked) >= target_acked_count).await?;
         tokio::time::sleep_until(killed_at + MIN_DOWNTIME).await;
         let acked_while_down =
-            surviving_total(&publishers.acked_counts()) - surviving_total(&acked_before_kill);
-        self.screen.println(format!(
+            sum_surviving_acks(&publishers.acked_counts()) - sum_surviving_acks(&acked_before_kill);
+        self.progress_display.println(format!(
             "after {}, the other two regions have acknowledged another {}; restarting {node}",
-            human::time(killed_at.elapsed()),
+            human::format_duration(killed_at.elapsed()),
             human::events(acked_while_down)
         ));
         self.cluster.start_node(&node).await.map_err(dev::to_failure)?;
         self.cluster.wait_ready(&node, STEP_TIMEOUT).await.map_err(dev::to_failure)?;
-        self.screen.println(format!("{node} is running again"));
+        self.progress_display.println(format!("{node} is running again"));
         Ok(())
     }
 
     /// Waits until every region stores all events.
     async fn wait_for_mirrors(&self, total_events: u64) -> Result<(), Failure> {
         let started_at = Instant::now();
-        self.screen.println("all events are acknowledged; waiting until every region has mirrored them");
+        self.progress_display
+            .println("all events are acknowledged; waiting until every region has mirrored them");
         loop {
             let mut stored_events = Vec::new();
             for client in &self.clients {
                 stored_events.push(watch::stored_events(client, STREAM).await?);
             }
             if stored_events.iter().all(|events| *events >= total_events) {
-                self.screen.println(format!("caught up after {}", human::time(started_at.elapsed())));
+                self.progress_display
+                    .println(format!("caught up after {}", human::format_duration(started_at.elapsed())));
                 return Ok(());
             }
             if started_at.elapsed() > STEP_TIMEOUT {
@@ -290,14 +294,14 @@ fn region_names() -> Result<Vec<RegionName>, Failure> {
         .collect()
 }
 
-async fn start_cluster(dir: &Path, screen: &Arc<ProgressDisplay>) -> Result<LocalCluster, Failure> {
+async fn start_cluster(dir: &Path, progress_display: &Arc<ProgressDisplay>) -> Result<LocalCluster, Failure> {
     let options = DevOptions {
         regions: Some(region_names()?),
         wan: Some(wan_table()?),
         ..DevOptions::new(dir.to_path_buf())
     };
     let (event_tx, mut events) = mpsc::unbounded_channel();
-    let printer = Arc::clone(screen);
+    let printer = Arc::clone(progress_display);
     tokio::spawn(async move {
         while let Some(event) = events.recv().await {
             // Print only the cluster's startup notifications, because the demo reports the kill and restart itself.

@@ -18,7 +18,7 @@ pub type AckCounters = Arc<[AtomicU64]>;
 
 /// The running publisher tasks and their progress.
 pub struct Publishers {
-    acked: AckCounters,
+    ack_counters: AckCounters,
     events_per_region: Vec<u64>,
     tasks: Vec<JoinHandle<Result<(), Failure>>>,
 }
@@ -26,28 +26,28 @@ pub struct Publishers {
 impl Publishers {
     /// Starts a publisher in each region. Each spreads its events evenly over `duration`.
     pub fn start(clients: &[Client], source: &EventSource, stream: &str, duration: Duration) -> Self {
-        let acked: AckCounters = source.events_per_region.iter().map(|_| AtomicU64::new(0)).collect();
+        let ack_counters: AckCounters = source.events_per_region.iter().map(|_| AtomicU64::new(0)).collect();
         let mut tasks = Vec::new();
         for (region, client) in clients.iter().enumerate() {
             let (client, source, stream) = (client.clone(), source.clone(), stream.to_owned());
-            let acked = Arc::clone(&acked);
+            let ack_counters = Arc::clone(&ack_counters);
             tasks.push(tokio::spawn(async move {
                 let events = source.read(region, REGIONS[region])?;
                 let interval = duration.div_f64(source.events_per_region[region].max(1) as f64);
-                publish(&client, &stream, events, interval, &acked, region).await
+                publish(&client, &stream, events, interval, &ack_counters, region).await
             }));
         }
-        Self { acked, events_per_region: source.events_per_region.clone(), tasks }
+        Self { ack_counters, events_per_region: source.events_per_region.clone(), tasks }
     }
 
     /// Returns a shared handle to the acknowledgement counters.
     pub fn ack_counters(&self) -> AckCounters {
-        Arc::clone(&self.acked)
+        Arc::clone(&self.ack_counters)
     }
 
     /// Returns the current number of acknowledged events in each region.
     pub fn acked_counts(&self) -> Vec<u64> {
-        self.acked.iter().map(|count| count.load(Ordering::Relaxed)).collect()
+        self.ack_counters.iter().map(|count| count.load(Ordering::Relaxed)).collect()
     }
 
     /// Returns the total number of events that each region publishes.
@@ -85,7 +85,7 @@ impl Publishers {
         for task in self.tasks {
             task.await.map_err(|error| Failure { exit: Exit::CheckFailed, message: error.to_string() })??;
         }
-        let acked: Vec<u64> = self.acked.iter().map(|count| count.load(Ordering::Relaxed)).collect();
+        let acked: Vec<u64> = self.ack_counters.iter().map(|count| count.load(Ordering::Relaxed)).collect();
         if acked != self.events_per_region {
             let message = format!("acknowledged {acked:?} of {:?}", self.events_per_region);
             return Err(Failure { exit: Exit::CheckFailed, message });

@@ -44,15 +44,15 @@ impl ProgressDisplay {
 
     /// Shows the progress bars.
     pub fn start_progress(&self, total_events: u64, region_lines: &[&str]) {
-        let style = |template: &str| {
-            let style = ProgressStyle::with_template(template);
-            style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> ")
+        let style_from_template = |template: &str| {
+            let style_from_template = ProgressStyle::with_template(template);
+            style_from_template.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> ")
         };
         let acked_bar = self.bars.add(ProgressBar::new(total_events));
-        acked_bar.set_style(style("{elapsed_precise} [{wide_bar}] {percent:>3}% {msg}"));
+        acked_bar.set_style(style_from_template("{elapsed_precise} [{wide_bar}] {percent:>3}% {msg}"));
         let region_lines = region_lines.iter().map(|_| {
             let line = self.bars.add(ProgressBar::new_spinner());
-            line.set_style(style("  {msg}"));
+            line.set_style(style_from_template("  {msg}"));
             line
         });
         let region_lines = region_lines.collect();
@@ -61,20 +61,20 @@ impl ProgressDisplay {
     }
 
     /// Updates the acknowledged event count and the status line of each region.
-    pub fn update(&self, acked: u64, rows: Vec<String>) {
+    pub fn update(&self, acked_events: u64, region_statuses: Vec<String>) {
         let mut inner = self.inner.lock();
         let Some(inner) = inner.as_mut() else { return };
-        let message = format!("{} acknowledged", human::events(acked));
+        let message = format!("{} acknowledged", human::events(acked_events));
         if self.is_terminal {
-            inner.acked_bar.set_position(acked);
+            inner.acked_bar.set_position(acked_events);
             inner.acked_bar.set_message(message);
-            for (bar, row) in inner.region_lines.iter().zip(rows) {
+            for (bar, row) in inner.region_lines.iter().zip(region_statuses) {
                 bar.set_message(row);
             }
         } else if inner.last_printed_at.elapsed() >= PLAIN_OUTPUT_INTERVAL {
             inner.last_printed_at = Instant::now();
-            eprintln!("{:>3}% {message}", acked * 100 / inner.total_events.max(1));
-            for row in rows {
+            eprintln!("{:>3}% {message}", acked_events * 100 / inner.total_events.max(1));
+            for row in region_statuses {
                 eprintln!("      {row}");
             }
         }

@@ -28,8 +28,8 @@ pub fn start(
     clients: &[Client],
     stream: &str,
     regions: &'static [&'static str],
-    screen: Arc<ProgressDisplay>,
-    acked: AckCounters,
+    progress_display: Arc<ProgressDisplay>,
+    ack_counters: AckCounters,
 ) -> JoinHandle<()> {
     let (clients, stream) = (clients.to_vec(), stream.to_owned());
     tokio::spawn(async move {
@@ -40,18 +40,18 @@ pub fn start(
                 Ok(Ok(text)) => format!("{region} {text}"),
                 Ok(Err(_)) | Err(_) => format!("{region} is unreachable"),
             });
-            let total = acked.iter().map(|count| count.load(Ordering::Relaxed)).sum();
-            screen.update(total, rows.collect());
+            let total_acked = ack_counters.iter().map(|count| count.load(Ordering::Relaxed)).sum();
+            progress_display.update(total_acked, rows.collect());
             sleep(POLL_INTERVAL).await;
         }
     })
 }
 
 async fn region_status(client: &Client, stream: &str) -> Result<String, SdkError> {
-    let stored = stored_events(client, stream).await?;
+    let stored_count = stored_events(client, stream).await?;
     let lag = client.admin().lag().await?;
     let links: Vec<_> = lag.inbound.iter().map(format_lag).collect();
-    Ok(format!("stores {:>9} events; links: {}", human::count(stored), links.join(", ")))
+    Ok(format!("stores {:>9} events; links: {}", human::count(stored_count), links.join(", ")))
 }
 
 /// Describes the lag of an inbound link.
@@ -69,7 +69,7 @@ fn format_lag(link: &Link) -> String {
     match backlog.events {
         0 => format!("{from} 0 behind"),
         events => {
-            let age = human::time(Duration::from_millis(backlog.oldest_ms));
+            let age = human::format_duration(Duration::from_millis(backlog.oldest_ms));
             format!("{from} {} behind ({age})", human::count(events))
         }
     }
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn formats_relay_and_unknown_lag() {
-        let link = |state, relay: &str, backlog| Link {
+        let link_with = |state, relay: &str, backlog| Link {
             origin: "eu".into(),
             relay: relay.into(),
             state: i32::from(state),
@@ -92,10 +92,13 @@ mod tests {
         };
         let backlog = |events| Some(Backlog { events, oldest_ms: 2000, ..Backlog::default() });
         use link::State::{Connecting, Live};
-        assert_eq!(format_lag(&link(Connecting, "", backlog(3))), "eu unreachable");
-        assert_eq!(format_lag(&link(Live, "ap", backlog(0))), "eu via ap lag unknown");
-        assert_eq!(format_lag(&Link { known: Some(false), ..link(Live, "", backlog(0)) }), "eu lag unknown");
-        assert!(format_lag(&link(Live, "", backlog(1200))).starts_with("eu 1,200 behind ("));
-        assert_eq!(format_lag(&link(Live, "", None)), "eu lag unknown");
+        assert_eq!(format_lag(&link_with(Connecting, "", backlog(3))), "eu unreachable");
+        assert_eq!(format_lag(&link_with(Live, "ap", backlog(0))), "eu via ap lag unknown");
+        assert_eq!(
+            format_lag(&Link { known: Some(false), ..link_with(Live, "", backlog(0)) }),
+            "eu lag unknown"
+        );
+        assert!(format_lag(&link_with(Live, "", backlog(1200))).starts_with("eu 1,200 behind ("));
+        assert_eq!(format_lag(&link_with(Live, "", None)), "eu lag unknown");
     }
 }

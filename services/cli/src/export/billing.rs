@@ -103,10 +103,10 @@ impl Export for v1::Quota {
         let mut block = ResourceBlock::new()
             .with_optional("tenant", name_ref(document, "meridian_tenant", &self.tenant))
             .with_optional("principal", principal_ref(document, &self.principal));
-        for limit in quota::fields(&self) {
+        for limit in quota::quota_fields(&self) {
             block = block.with_optional(
-                limit.name,
-                limit.value.map(|value| HclValue::Number(i64::try_from(value).unwrap_or(i64::MAX))),
+                limit.api_name,
+                limit.limit.map(|value| HclValue::Number(i64::try_from(value).unwrap_or(i64::MAX))),
             );
         }
         let quota_subject = quota::subject_name(&self);

@@ -54,14 +54,14 @@ fn add_group(document: &mut HclDocument, tenant: &TenantName, group: &Group) {
         .with("tenant", tenant_ref)
         .with("stream", stream_ref(&stream))
         .with("name", HclValue::text(&group.group));
-    let number = |value: u64| HclValue::Number(i64::try_from(value).unwrap_or(i64::MAX));
+    let to_hcl_number = |value: u64| HclValue::Number(i64::try_from(value).unwrap_or(i64::MAX));
     let (kind, block) = match &group.queue {
         Some(queue) => {
             let block = block
-                .with("lease_ms", number(queue.lease_ms))
-                .with("max_tries", number(queue.max_tries.into()))
-                .with("retry_after_ms", number(queue.retry_after_ms))
-                .with("delay_ms", number(queue.delay_ms))
+                .with("lease_ms", to_hcl_number(queue.lease_ms))
+                .with("max_tries", to_hcl_number(queue.max_tries.into()))
+                .with("retry_after_ms", to_hcl_number(queue.retry_after_ms))
+                .with("delay_ms", to_hcl_number(queue.delay_ms))
                 .with("dead_letters", stream_ref(&queue.dead_letters))
                 .with("ordered_by_key", HclValue::Bool(queue.ordered_by_key))
                 .with_optional("scope", is_global(group.scope).then(|| HclValue::text("global")));

@@ -98,16 +98,16 @@ pub(super) struct HclDocument {
 
 impl HclDocument {
     /// Adds a resource that is imported by `id`. `name` is converted to a valid, unique identifier.
-    pub(super) fn add(&mut self, kind: &str, name: &str, id: &str, block: ResourceBlock) {
-        let address = self.unique_address(kind, &to_identifier(name));
+    pub(super) fn add(&mut self, resource_type: &str, name: &str, id: &str, block: ResourceBlock) {
+        let address = self.unique_address(resource_type, &to_identifier(name));
         self.import_ids.insert(address.clone(), id.to_owned());
         let id = quote_string(id);
         let mut text = format!("import {{\n  to = {address}\n  id = {id}\n}}\n\n");
-        let (kind, name) = address.split_once('.').unwrap_or((kind, name));
-        let _ = writeln!(text, "resource \"{kind}\" \"{name}\" {{");
+        let (resource_type, name) = address.split_once('.').unwrap_or((resource_type, name));
+        let _ = writeln!(text, "resource \"{resource_type}\" \"{name}\" {{");
         // Align the equals signs of adjacent lines.
-        let single_line = block.0.iter().filter(|(_, value)| !value.has_entries());
-        let width = single_line.map(|(name, _)| name.len()).max().unwrap_or(0);
+        let single_line_args = block.0.iter().filter(|(_, value)| !value.has_entries());
+        let width = single_line_args.map(|(name, _)| name.len()).max().unwrap_or(0);
         for (name, value) in block.0 {
             let width = if value.has_entries() { 0 } else { width };
             let _ = writeln!(text, "  {name:width$} = {}", value.render());
@@ -123,14 +123,15 @@ impl HclDocument {
     /// literal `text` if there is no such resource.
     pub(super) fn reference(
         &self,
-        kind: &str,
+        resource_type: &str,
         id: &str,
         attribute: &str,
         text: &str,
         suffix: &str,
     ) -> HclValue {
-        let has_kind =
-            |address: &str| address.split_once('.').is_some_and(|(address_kind, _)| address_kind == kind);
+        let has_kind = |address: &str| {
+            address.split_once('.').is_some_and(|(address_kind, _)| address_kind == resource_type)
+        };
         match self.import_ids.iter().find(|(address, import_id)| *import_id == id && has_kind(address)) {
             Some((address, _)) => {
                 HclValue::Reference { attribute: format!("{address}.{attribute}"), suffix: suffix.to_owned() }
@@ -144,9 +145,9 @@ impl HclDocument {
         format!("{header}\n\n{}", self.text)
     }
 
-    fn unique_address(&mut self, kind: &str, name: &str) -> String {
-        let numbered_addresses = (2..).map(|number| format!("{kind}.{name}_{number}"));
-        let mut names = std::iter::once(format!("{kind}.{name}")).chain(numbered_addresses);
+    fn unique_address(&mut self, resource_type: &str, name: &str) -> String {
+        let numbered_addresses = (2..).map(|number| format!("{resource_type}.{name}_{number}"));
+        let mut names = std::iter::once(format!("{resource_type}.{name}")).chain(numbered_addresses);
         names.find(|name| !self.import_ids.contains_key(name)).unwrap_or_default()
     }
 }
@@ -167,10 +168,10 @@ fn render_inline_map(entries: impl Iterator<Item = String>) -> String {
 
 /// Renders text as a heredoc, or returns `None` if that would change its value.
 fn render_heredoc(text: &str) -> Option<String> {
-    let is_plain = text.ends_with('\n')
+    let is_heredoc_safe = text.ends_with('\n')
         && !text.contains(|ch: char| ch.is_control() && !matches!(ch, '\n' | '\t'))
         && !["${", "%{", "EOT"].iter().any(|special| text.contains(special));
-    is_plain.then(|| format!("<<EOT\n{text}EOT"))
+    is_heredoc_safe.then(|| format!("<<EOT\n{text}EOT"))
 }
 
 /// Converts a name to an HCL identifier: letters, digits, `_` and `-`, starting with a letter or an underscore.

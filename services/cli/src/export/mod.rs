@@ -40,10 +40,11 @@ pub struct Args {
 
 pub async fn run(args: Args) -> Outcome {
     let admin = args.target.client(Vec::new(), args.timeout)?.admin();
-    let is_selected = |tenant: &str| args.tenant.as_ref().is_none_or(|selected| selected.as_str() == tenant);
+    let is_tenant_selected =
+        |tenant: &str| args.tenant.as_ref().is_none_or(|selected| selected.as_str() == tenant);
     let mut document = HclDocument::default();
     let mut tenants = admin.list_tenants().await?;
-    tenants.retain(|tenant| is_selected(&tenant.name));
+    tenants.retain(|tenant| is_tenant_selected(&tenant.name));
     if let (Some(tenant), []) = (&args.tenant, &tenants[..]) {
         return Err(Failure::input(format!(
             "tenant {tenant} does not exist, or you have no permissions in it"
@@ -99,7 +100,9 @@ pub async fn run(args: Args) -> Outcome {
     }
     for grant in admin.list_grants().await? {
         let (principal, role, resource) = (&grant.principal, &grant.role, &grant.resource);
-        if args.tenant.is_some() && !resource.split_once('/').is_some_and(|(tenant, _)| is_selected(tenant)) {
+        if args.tenant.is_some()
+            && !resource.split_once('/').is_some_and(|(tenant, _)| is_tenant_selected(tenant))
+        {
             continue;
         }
         let account = principal.trim_start_matches("service:");

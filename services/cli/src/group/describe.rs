@@ -148,7 +148,7 @@ impl GroupView {
     }
 
     fn write_partitions(&self, page: &mut Page) {
-        // Workers share events instead of partitions, so a queue has no member column.
+        // A work queue's workers share events instead of owning partitions, so omit the member column for a queue.
         let member_cell =
             |name: &str| if self.queue.is_some() { String::new() } else { format!("{name:<8} ") };
         page.line(format_args!(
@@ -240,11 +240,11 @@ fn format_ranges(numbers: &[u32]) -> String {
             _ => ranges.push((*number, *number)),
         }
     }
-    let parts = ranges.iter().map(|(first, last)| match last - first {
+    let range_labels = ranges.iter().map(|(first, last)| match last - first {
         0 => first.to_string(),
         _ => format!("{first}-{last}"),
     });
-    or_dash(&parts.collect::<Vec<_>>().join(", ")).to_owned()
+    or_dash(&range_labels.collect::<Vec<_>>().join(", ")).to_owned()
 }
 
 #[cfg(test)]

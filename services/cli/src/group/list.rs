@@ -56,13 +56,13 @@ struct GroupRow {
     /// Number of a queue's dead letters, fetched together with `lag`.
     #[serde(skip_serializing_if = "Option::is_none")]
     dead: Option<u64>,
-    /// The region whose report this row came from, and which is asked for the group's lag.
+    /// The region that reported this group. The group's lag is requested from that region.
     #[serde(skip)]
     told_by: String,
 }
 
-/// Rows by stream, group and region. The region is empty for global groups; regional groups can have the same name in
-/// several regions.
+/// Output rows keyed by stream, group and region. The region is empty for a global group, and distinguishes regional
+/// groups that share a name.
 type GroupRows = BTreeMap<(String, String, String), GroupRow>;
 
 /// Lists all groups, or only work queues.
@@ -86,7 +86,7 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
         eprintln!("meridian: region {region} is unreachable; its regional groups are not listed");
     }
     let mut rows: Vec<GroupRow> = rows.into_values().collect();
-    let is_complete = !args.lag || fetch_lags(&regions, &mut rows).await;
+    let has_all_lags = !args.lag || fetch_lags(&regions, &mut rows).await;
     if args.json {
         output::json(&rows)?;
     } else if !rows.is_empty() {
@@ -94,7 +94,7 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
     } else if responses.unreachable_regions.is_empty() {
         eprintln!("{}", empty_list_hint(kind));
     }
-    Ok(if is_complete { Exit::Ok } else { Exit::Unreachable })
+    Ok(if has_all_lags { Exit::Ok } else { Exit::Unreachable })
 }
 
 fn empty_list_hint(kind: GroupKind) -> &'static str {
@@ -115,7 +115,7 @@ fn merge_group(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
         if group.active_region.is_empty() { reported_by.to_owned() } else { group.active_region };
     let is_global = group.scope == GroupScope::Global as i32;
     let key_region = if is_global { String::new() } else { active_region.clone() };
-    let is_from_active = active_region == reported_by;
+    let is_from_active_region = active_region == reported_by;
     let row = GroupRow {
         stream: stream_ref.stream.clone(),
         tenant: stream_ref.tenant,
@@ -133,7 +133,7 @@ fn merge_group(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
         Entry::Vacant(entry) => {
             entry.insert(row);
         }
-        Entry::Occupied(mut existing) if is_from_active => {
+        Entry::Occupied(mut existing) if is_from_active_region => {
             existing.insert(row);
         }
         Entry::Occupied(_) => {}

@@ -97,7 +97,7 @@ impl QueueSettingsView {
     pub fn write_to(&self, page: &mut Page) {
         let format_ms = |ms| human::exact_time(Duration::from_millis(ms));
         page.line(format_args!("lease:        {}", format_ms(self.lease_ms)));
-        let attempts = match self.max_tries {
+        let attempts_text = match self.max_tries {
             1 => "one".to_owned(),
             max_attempts => format!(
                 "at most {}, first retry after {}",
@@ -105,10 +105,10 @@ impl QueueSettingsView {
                 format_ms(self.retry_after_ms)
             ),
         };
-        page.line(format_args!("attempts:     {attempts}"));
+        page.line(format_args!("attempts:     {attempts_text}"));
         page.line(format_args!("DLQ stream:   {}", self.dead_letters));
-        let order = if self.ordered_by_key { "by key" } else { "none" };
-        page.line(format_args!("order:        {order}"));
+        let ordering_label = if self.ordered_by_key { "by key" } else { "none" };
+        page.line(format_args!("order:        {ordering_label}"));
         if self.delay_ms > 0 {
             page.line(format_args!("delay:        {}", format_ms(self.delay_ms)));
         }

@@ -126,9 +126,9 @@ mod tests {
 
     #[test]
     fn describes_redelivered_and_skipped_events() {
-        let describe = |again, skipped, is_dry_run| {
+        let describe = |redelivered_count, skipped, is_dry_run| {
             describe_reset(
-                &ResetGroupResponse { again, skipped, ..ResetGroupResponse::default() },
+                &ResetGroupResponse { again: redelivered_count, skipped, ..ResetGroupResponse::default() },
                 is_dry_run,
             )
         };
@@ -141,17 +141,17 @@ mod tests {
     #[test]
     fn offers_undo_cursor_if_position_changed() {
         let previous_cursor = Cursor::start(StreamId(7));
-        let undo = |again, skipped| {
+        let undo_cursor_for = |redelivered_count, skipped| {
             let previous_cursor = previous_cursor.to_bytes().into();
             undo_cursor(&ResetGroupResponse {
-                again,
+                again: redelivered_count,
                 skipped,
                 before: previous_cursor,
                 ..ResetGroupResponse::default()
             })
         };
-        let position = undo(0, 3).map(|position| parse_start_position(&position));
+        let position = undo_cursor_for(0, 3).map(|position| parse_start_position(&position));
         assert_eq!(position, Some(Ok(StartFrom::Cursor(previous_cursor.clone()))));
-        assert_eq!((undo(1, 0).is_some(), undo(0, 0)), (true, None));
+        assert_eq!((undo_cursor_for(1, 0).is_some(), undo_cursor_for(0, 0)), (true, None));
     }
 }

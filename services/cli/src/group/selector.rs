@@ -76,13 +76,13 @@ impl GroupSelector {
         let Self { stream, group, .. } = self;
         let result = admin.set_group_deletion_protection(stream, group, enabled).await;
         suggest::for_group(admin, stream, group, result).await?;
-        let state = if enabled { "on" } else { "off" };
-        eprintln!("deletion protection of {kind} {group} of stream {stream} is {state}");
+        let protection_label = if enabled { "on" } else { "off" };
+        eprintln!("deletion protection of {kind} {group} of stream {stream} is {protection_label}");
         Ok(())
     }
 
-    /// Turns deletion protection on for a group or queue. If that fails and `was_created` is set, deletes it again, so
-    /// that nobody assumes that it is protected.
+    /// Turns deletion protection on for a group or queue. On failure, a newly created one (`was_created`) is deleted
+    /// again, so that it is not mistaken for a protected one.
     pub async fn protect_or_delete(
         &self,
         admin: &Admin,

@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use meridian_connect::target::Target;
-use meridian_import::{Import, ImportError, ImportPlan, KafkaSettings, Pattern, Selection, SkipOptions};
+use meridian_import::{
+    Import, ImportError, ImportPlan, ImportSelection, KafkaSettings, Pattern, SkipOptions,
+};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
 use meridian_terminal::{human, suggest};
@@ -124,13 +126,17 @@ pub async fn run(Command::Kafka(args): Command) -> Outcome {
     outcome
 }
 
-/// Plans and runs the import. The import is stored in `slot`, so that the caller can shut it down however this future
-/// ends.
-async fn run_import(args: Args, slot: &mut Option<Import>, reporter: &mut ImportReporter) -> Outcome {
+/// Plans and runs the import. The import is stored in `running_import`, so that the caller can shut it down even if
+/// this future is dropped.
+async fn run_import(
+    args: Args,
+    running_import: &mut Option<Import>,
+    reporter: &mut ImportReporter,
+) -> Outcome {
     let settings = KafkaSettings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())
         .map_err(to_failure)?;
     let client = args.target.region_client(args.timeout)?;
-    let selection = Selection {
+    let selection = ImportSelection {
         topics: args.topic,
         include: args.include,
         exclude: args.exclude,
@@ -150,7 +156,7 @@ async fn run_import(args: Args, slot: &mut Option<Import>, reporter: &mut Import
     if args.dry_run {
         return report::print_plan(&plan, args.json);
     }
-    let import = slot.insert(Import::start(plan).await.map_err(to_failure)?);
+    let import = running_import.insert(Import::start(plan).await.map_err(to_failure)?);
     loop {
         let next_progress = import.next().await;
         import.take_warnings().iter().for_each(|warning| eprintln!("meridian: {warning}"));

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use meridian_import::{
-    GroupState, GroupStatus, ImportPlan, Phase, Progress, StreamState, TopicPlan, TopicProgress,
+    DestinationState, GroupState, GroupStatus, ImportPlan, ImportProgress, Phase, TopicPlan, TopicProgress,
 };
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output};
@@ -19,7 +19,7 @@ pub struct ImportReporter {
     /// Whether the import exits once it has caught up. If so, clients are never told to switch over, because later
     /// Kafka events are not copied.
     until_caught_up: bool,
-    last_progress: Option<Progress>,
+    last_progress: Option<ImportProgress>,
     last_error: Option<String>,
     /// Time and copied event count of the last statistics line.
     last_stats: Option<(Instant, u64)>,
@@ -37,7 +37,7 @@ impl ImportReporter {
         self.last_error = Some(reason);
     }
 
-    pub fn on_progress(&mut self, progress: Progress) -> Result<(), Failure> {
+    pub fn on_progress(&mut self, progress: ImportProgress) -> Result<(), Failure> {
         if self.last_error.take().is_some() {
             eprintln!("meridian: Kafka is reachable again");
         }
@@ -57,7 +57,7 @@ impl ImportReporter {
         Ok(())
     }
 
-    pub fn finish(&self, final_progress: &Progress) -> Outcome {
+    pub fn finish(&self, final_progress: &ImportProgress) -> Outcome {
         if self.as_json {
             output::json(&to_json(final_progress))?;
         } else {
@@ -77,7 +77,7 @@ impl ImportReporter {
     /// Returns the message and exit code for an import stopped by a signal. Stopping after Kafka is drained is the
     /// expected way to finish.
     pub fn on_signal(&self, signal: Exit) -> (String, Exit) {
-        let is_done = |final_progress: &&Progress| {
+        let is_done = |final_progress: &&ImportProgress| {
             final_progress.phase == Phase::Drained && self.last_error.is_none() && !self.until_caught_up
         };
         match self.last_progress.as_ref().filter(is_done) {
@@ -97,9 +97,9 @@ impl ImportReporter {
     }
 
     /// Prints statistics periodically, unless there is nothing to copy.
-    fn print_stats(&mut self, progress: &Progress) {
+    fn print_stats(&mut self, progress: &ImportProgress) {
         let copied_events = sum_over_topics(progress, |topic| topic.copied_events);
-        let rate = match self.last_stats {
+        let copy_rate = match self.last_stats {
             Some((printed_at, _)) if printed_at.elapsed() < STATS_INTERVAL => return,
             Some((_, previous_copied))
                 if previous_copied == copied_events
@@ -108,27 +108,27 @@ impl ImportReporter {
                 return;
             }
             Some((printed_at, previous_copied)) => {
-                let rate =
+                let copy_rate =
                     copied_events.saturating_sub(previous_copied) as f64 / printed_at.elapsed().as_secs_f64();
-                format!("; {}/s", human::count(rate as u64))
+                format!("; {}/s", human::count(copy_rate as u64))
             }
             None => String::new(),
         };
-        eprintln!("{}{rate}", format_totals(progress));
+        eprintln!("{}{copy_rate}", format_totals(progress));
         self.last_stats = Some((Instant::now(), copied_events));
     }
 }
 
 /// Returns the exit code of a completed import.
-fn exit_code(final_progress: &Progress) -> Exit {
+fn exit_code(final_progress: &ImportProgress) -> Exit {
     if final_progress.skipped_topics.is_empty() { Exit::Ok } else { Exit::CheckFailed }
 }
 
-fn sum_over_topics(progress: &Progress, field: fn(&TopicProgress) -> u64) -> u64 {
+fn sum_over_topics(progress: &ImportProgress, field: fn(&TopicProgress) -> u64) -> u64 {
     progress.topics.iter().map(field).sum()
 }
 
-fn format_totals(progress: &Progress) -> String {
+fn format_totals(progress: &ImportProgress) -> String {
     let mut text = format!(
         "{} of {} copied, lag {}",
         human::events(sum_over_topics(progress, |topic| topic.copied_events)),
@@ -148,11 +148,12 @@ fn format_totals(progress: &Progress) -> String {
 }
 
 /// Returns a line for each group whose state changed, followed by a line for the phase if it changed.
-fn status_changes(previous: Option<&Progress>, progress: &Progress) -> Vec<String> {
+fn status_changes(previous: Option<&ImportProgress>, progress: &ImportProgress) -> Vec<String> {
     let changed_groups =
         progress.groups.iter().filter(|row| previous.is_none_or(|previous| !previous.groups.contains(row)));
-    let mut lines: Vec<String> =
-        changed_groups.map(|row| format!("group {} {}", row.group, group_state_text(row.state).1)).collect();
+    let mut lines: Vec<String> = changed_groups
+        .map(|row| format!("group {} {}", row.kafka_group_id, group_state_text(row.state).1))
+        .collect();
     if previous.map_or(Phase::Copying, |previous| previous.phase) != progress.phase {
         lines.push(format!("{}{}", phase_text(progress.phase).1, format_skipped_topics(progress)));
     }
@@ -160,7 +161,7 @@ fn status_changes(previous: Option<&Progress>, progress: &Progress) -> Vec<Strin
 }
 
 /// Formats the suffix that lists the skipped topics, such as ` (except a, b: …)`. Empty if there are none.
-fn format_skipped_topics(progress: &Progress) -> String {
+fn format_skipped_topics(progress: &ImportProgress) -> String {
     match &progress.skipped_topics[..] {
         [] => String::new(),
         topics => format!(" (except {}: skipped, or deleted before being fully copied)", topics.join(", ")),
@@ -193,10 +194,11 @@ fn phase_text(phase: Phase) -> (&'static str, &'static str) {
 fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
     match state {
         GroupState::InKafka => ("in_kafka", "is consuming from Kafka; its offsets are being synced"),
-        GroupState::AwaitingCopy => {
-            ("waits", "has no members in Kafka, but is not ready: the import has not yet copied the events up to \
-             the group's committed offsets")
-        }
+        GroupState::AwaitingCopy => (
+            "waits",
+            "has no members in Kafka, but is not ready: the import has not yet copied the events up to \
+             the group's committed offsets",
+        ),
         GroupState::Ready => {
             ("ready", "is ready: it has no members in Kafka, and will resume on Meridian where it stopped")
         }
@@ -224,9 +226,10 @@ fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
     }
 }
 
-fn to_json(progress: &Progress) -> Value {
+fn to_json(progress: &ImportProgress) -> Value {
     let topic = |TopicProgress { topic, stream, copied_events, uncopied_offsets, uncommitted_offsets }: &TopicProgress| json!({ "topic": topic, "stream": stream, "copied": copied_events, "lag": uncopied_offsets, "undecided": uncommitted_offsets });
-    let group = |row: &GroupStatus| json!({ "group": row.group, "state": group_state_text(row.state).0 });
+    let group =
+        |row: &GroupStatus| json!({ "group": row.kafka_group_id, "state": group_state_text(row.state).0 });
     json!({
         "phase": phase_text(progress.phase).0, "copied": sum_over_topics(progress, |topic_row| topic_row.copied_events), "lag": sum_over_topics(progress, |topic_row| topic_row.uncopied_offsets),
         "topics": progress.topics.iter().map(topic).collect::<Vec<_>>(),
@@ -236,27 +239,27 @@ fn to_json(progress: &Progress) -> Value {
 
 /// Prints the plan for `--dry-run`.
 pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
-    let action = |topic_plan: &TopicPlan| match &topic_plan.state {
-        StreamState::New => {
-            let create = format!(
+    let describe_action = |topic_plan: &TopicPlan| match &topic_plan.state {
+        DestinationState::New => {
+            let create_action = format!(
                 "create stream {} {}",
                 topic_plan.stream,
                 retention::to_cli_flags(&topic_plan.settings)
             );
             let config_summary = topic_plan.config_summary().join(" and ");
             let separator = if config_summary.is_empty() { "" } else { ", with " };
-            ("new", format!("{}{separator}{config_summary}", create.trim_end()))
+            ("new", format!("{}{separator}{config_summary}", create_action.trim_end()))
         }
-        StreamState::Empty => ("empty", format!("copy into the empty stream {}", topic_plan.stream)),
-        StreamState::Resumable => ("begun", format!("resume in stream {}", topic_plan.stream)),
-        StreamState::Conflict(reason) => ("in_the_way", format!("cannot be copied: {reason}")),
+        DestinationState::Empty => ("empty", format!("copy into the empty stream {}", topic_plan.stream)),
+        DestinationState::Resumable => ("begun", format!("resume in stream {}", topic_plan.stream)),
+        DestinationState::Conflict(reason) => ("in_the_way", format!("cannot be copied: {reason}")),
     };
     let can_import =
-        plan.topics.iter().all(|topic_plan| !matches!(topic_plan.state, StreamState::Conflict(_)));
+        plan.topics.iter().all(|topic_plan| !matches!(topic_plan.state, DestinationState::Conflict(_)));
     if as_json {
         let topics = plan.topics.iter().map(|topic_plan| {
-            let (state, action) = action(topic_plan);
-            json!({ "topic": topic_plan.topic, "stream": topic_plan.stream, "partitions": topic_plan.partitions, "offsets": topic_plan.offset_count, "state": state, "what": action })
+            let (state, describe_action) = describe_action(topic_plan);
+            json!({ "topic": topic_plan.topic, "stream": topic_plan.stream, "partitions": topic_plan.partitions, "offsets": topic_plan.offset_count, "state": state, "what": describe_action })
         });
         output::json(
             &json!({ "possible": can_import, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups }),
@@ -271,7 +274,7 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
                 "{:<width$}  {:>10}  {offsets:>14}  {}",
                 topic_plan.topic,
                 topic_plan.partitions,
-                action(topic_plan).1
+                describe_action(topic_plan).1
             ))?;
         }
         let groups = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
@@ -291,7 +294,7 @@ mod tests {
     fn signal_after_drain_is_not_a_failure() {
         let reporter_in_phase = |phase, skipped_topics: &[&str]| {
             let skipped_topics = skipped_topics.iter().map(|topic| (*topic).to_owned()).collect();
-            let final_progress = Progress {
+            let final_progress = ImportProgress {
                 phase,
                 has_caught_up: true,
                 topics: Vec::new(),
@@ -300,22 +303,25 @@ mod tests {
             };
             ImportReporter { last_progress: Some(final_progress), ..ImportReporter::new(false, false) }
         };
-        let outcome = |report: ImportReporter| {
+        let outcome_on_signal = |report: ImportReporter| {
             let (message, exit) = report.on_signal(Exit::Interrupted);
             (exit, message.contains("again"))
         };
-        assert_eq!(outcome(reporter_in_phase(Phase::Drained, &[])), (Exit::Ok, false));
-        assert_eq!(outcome(reporter_in_phase(Phase::Drained, &["late"])), (Exit::CheckFailed, false));
-        let unreachable = ImportReporter {
+        assert_eq!(outcome_on_signal(reporter_in_phase(Phase::Drained, &[])), (Exit::Ok, false));
+        assert_eq!(
+            outcome_on_signal(reporter_in_phase(Phase::Drained, &["late"])),
+            (Exit::CheckFailed, false)
+        );
+        let unreachable_reporter = ImportReporter {
             last_error: Some("Kafka is away".to_owned()),
             ..reporter_in_phase(Phase::Drained, &[])
         };
         for report in [
             ImportReporter::new(false, false),
             reporter_in_phase(Phase::PublishersCanSwitch, &[]),
-            unreachable,
+            unreachable_reporter,
         ] {
-            assert_eq!(outcome(report), (Exit::Interrupted, true));
+            assert_eq!(outcome_on_signal(report), (Exit::Interrupted, true));
         }
     }
 }

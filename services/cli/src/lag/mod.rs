@@ -146,7 +146,7 @@ fn transaction_lines(link: &LinkRow) -> Vec<String> {
     }
     let lines = summary.into_iter().map(|((tenant, stream, state), (count, age_ms))| {
         let (count, age) =
-            (human::pluralise(count, "transaction"), human::time(Duration::from_millis(age_ms)));
+            (human::pluralise(count, "transaction"), human::format_duration(Duration::from_millis(age_ms)));
         let state_description = match state {
             "stalled" => format!("open, blocking readers for {age}"),
             "skipped" => format!("skipped {age} ago, outcome unknown"),
@@ -177,8 +177,8 @@ fn format_missing_events(link: &LinkRow) -> String {
     }
 }
 
-/// Returns a footnote on why link lag and data at risk can differ: a mirror may be complete before its origin has
-/// received the confirmation.
+/// Returns a footnote that explains why link lag and data at risk can differ: a mirror may have stored events before
+/// the origin receives its confirmation.
 fn risk_footnote(report: &LagReport) -> Option<&'static str> {
     report.at_risk.iter().any(|risk| risk.events > 0).then_some(
         "(Link lag counts events that a mirror is known to be missing. Data at risk counts events that \
@@ -210,7 +210,7 @@ fn describe_risk(risk: &RiskRow) -> String {
 }
 
 fn format_age(seconds: f64) -> String {
-    if seconds > 0.0 { human::time(Duration::from_secs_f64(seconds)) } else { "-".to_owned() }
+    if seconds > 0.0 { human::format_duration(Duration::from_secs_f64(seconds)) } else { "-".to_owned() }
 }
 
 #[cfg(test)]

@@ -35,7 +35,8 @@ pub(super) struct LinkRow {
     pub faults: Vec<FaultRow>,
     /// The origin's transactions that block this region's readers or were skipped here.
     pub transactions: Vec<TransactionRow>,
-    /// The region that reported the link: the mirror's own region, or the origin from its last known state.
+    /// The region that reported this link: either the mirroring region, or the origin region using its last known state
+    /// of the mirror.
     pub reported_by: String,
 }
 
@@ -110,10 +111,10 @@ pub(super) fn build_report(overview: &GetWorldResponse) -> LagReport {
 
 fn reported_link_row(reported: &WorldLink) -> Option<LinkRow> {
     let row = link_row(reported.link.as_ref()?, &reported.reported_by);
-    // A relayed link counts as unreachable if the relay region cannot reach the origin either, because no events
-    // arrive then.
-    let is_cut_off = reported.state() == world_link::State::Unreachable && !row.relay.is_empty();
-    Some(if is_cut_off { LinkRow { state: "unreachable", ..row } } else { row })
+    // Show a relayed link as unreachable if the relay region cannot reach the origin either, because then no events
+    // arrive.
+    let is_origin_unreachable = reported.state() == world_link::State::Unreachable && !row.relay.is_empty();
+    Some(if is_origin_unreachable { LinkRow { state: "unreachable", ..row } } else { row })
 }
 
 fn risk_row(region: &str, risk: &AtRisk) -> RiskRow {
@@ -189,7 +190,7 @@ mod tests {
             at_risk: Some(AtRisk { events: 3, bytes: 30, oldest_ms: 20, ..AtRisk::default() }),
             ..WorldRegion::default()
         };
-        let reported = |origin: &str, region: &str, reporter: &str| WorldLink {
+        let reported_link = |origin: &str, region: &str, reporter: &str| WorldLink {
             link: Some(link(origin, region, 5)),
             reported_by: reporter.into(),
             ..WorldLink::default()
@@ -197,9 +198,9 @@ mod tests {
         let report = build_report(&GetWorldResponse {
             regions: vec![region("us", ""), region("eu", "no answer")],
             links: vec![
-                reported("us", "eu", "us"),
-                reported("eu", "us", "us"),
-                reported("us", "eu", "eu"),
+                reported_link("us", "eu", "us"),
+                reported_link("eu", "us", "us"),
+                reported_link("us", "eu", "eu"),
                 WorldLink::default(),
             ],
             ..GetWorldResponse::default()
@@ -222,21 +223,21 @@ mod tests {
             let row = link_row(link, "us");
             (row.backlog, row.events, row.bytes, row.seconds, row.at_least)
         };
-        let unknown = |at_least| (Known::Unknown, None, None, None, at_least);
+        let unknown_backlog = |at_least| (Known::Unknown, None, None, None, at_least);
         let inbound = link("eu", "us", 7);
         assert_eq!(backlog_fields(&inbound), (Known::Known, Some(7), Some(70), Some(1.5), 7));
-        assert_eq!(backlog_fields(&Link { known: Some(false), ..inbound.clone() }), unknown(7));
+        assert_eq!(backlog_fields(&Link { known: Some(false), ..inbound.clone() }), unknown_backlog(7));
         assert_eq!(
             backlog_fields(&Link { known: Some(false), ..link("us", "eu", 7) }),
-            unknown(0),
+            unknown_backlog(0),
             "eu may have it from others"
         );
         let legacy_link = Link { known: None, ..inbound.clone() };
         assert_eq!(backlog_fields(&legacy_link).1, Some(7), "version 0.1.0 does not report this");
-        assert_eq!(backlog_fields(&Link { relay: "ap".into(), ..legacy_link.clone() }), unknown(7));
+        assert_eq!(backlog_fields(&Link { relay: "ap".into(), ..legacy_link.clone() }), unknown_backlog(7));
         assert_eq!(
             backlog_fields(&Link { state: link::State::Connecting.into(), ..legacy_link }),
-            unknown(7)
+            unknown_backlog(7)
         );
 
         let backlog = Backlog { age_unknown: true, ..inbound.backlog.unwrap() };

@@ -19,7 +19,7 @@ use meridian_types::limits::{BATCH_BYTES, REGIONS_WITHIN};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
-use self::progress::Progress;
+use self::progress::PublishProgress;
 use self::stats::{PendingEvent, PublishStats, record_deliveries};
 
 /// Advice for a region that accepts no events.
@@ -127,7 +127,10 @@ fn parse_regions_timeout(text: &str) -> Result<Duration, String> {
 }
 
 fn codec_help() -> String {
-    format!("Compression codec for batches: {}", human::one_of(Codec::ALL.iter().map(|codec| codec.name())))
+    format!(
+        "Compression codec for batches: {}",
+        human::join_with_or(Codec::ALL.iter().map(|codec| codec.name()))
+    )
 }
 
 fn parse_codec(name: &str) -> Result<Codec, String> {
@@ -208,7 +211,7 @@ pub async fn run(args: Args) -> Outcome {
 
     let started_at = Instant::now();
     let stats = Arc::new(Mutex::new(PublishStats::new().with_required_regions(args.regions)));
-    let mut progress = Progress::new(&input);
+    let mut progress = PublishProgress::new(&input);
     let name = input.name.clone();
     let (delivery_tx, deliveries) = mpsc::unbounded_channel();
     let stats_task = tokio::spawn(record_deliveries(deliveries, Arc::clone(&stats)));
@@ -294,11 +297,11 @@ async fn send_all(
     signals: &Signals,
 ) -> SendOutcome {
     let mut limiter = events_per_second.map(RateLimiter::new);
-    let sending = async {
+    let send_loop = async {
         while let Some(chunk) = lines.recv().await {
             let chunk = match chunk {
                 Ok(chunk) => chunk,
-                Err(invalid) => return SendOutcome::InvalidInput(invalid),
+                Err(invalid_input_outcome) => return SendOutcome::InvalidInput(invalid_input_outcome),
             };
             for InputEvent { line_number, event_number, event } in chunk {
                 if let Some(limiter) = &mut limiter {
@@ -310,8 +313,8 @@ async fn send_all(
                     Ok(delivery) => {
                         // The task that records deliveries outlives this sender, so sending cannot fail.
                         let _ = delivery_tx.send(PendingEvent {
-                            line: line_number,
-                            index: event_number,
+                            line_number,
+                            event_number,
                             value_bytes,
                             delivery,
                         });
@@ -326,7 +329,7 @@ async fn send_all(
         biased;
         exit = signals.wait() => SendOutcome::Interrupted(exit),
         () = failure_notify.notified() => SendOutcome::Failed,
-        send_outcome = sending => send_outcome,
+        send_outcome = send_loop => send_outcome,
     };
     let flush = publisher.flush();
     match send_outcome {
@@ -389,7 +392,8 @@ fn print_summary(
         );
     }
     let mut progress = stats.progress_text();
-    // Add the general resume advice, unless an invalid input line was the only problem, which has its own advice.
+    // Add the general advice on resuming, unless the only problem was an invalid input line. That case has its own
+    // advice.
     if stats.first_failure().is_some() || !matches!(send_outcome, SendOutcome::InvalidInput(_)) {
         progress += &stats.resume_advice();
     }
@@ -442,13 +446,13 @@ fn build_outcome(
 /// Suggests the `--skip` value for resuming after an invalid input line. A count is enough, because all events before
 /// the line are stored and none after it.
 fn resume_advice(InputError { events_before, is_skippable, .. }: &InputError) -> String {
-    let resume = format!("fix the input and resume with --skip {events_before}");
+    let resume_hint = format!("fix the input and resume with --skip {events_before}");
     let skip = format!("skip this event with --skip {}", events_before + 1);
     match (events_before, is_skippable) {
         (0, false) => String::new(),
         (0, true) => format!("\nfix the input, or {skip}"),
-        (_, false) => format!("\n{resume}"),
-        (_, true) => format!("\n{resume}, or {skip}"),
+        (_, false) => format!("\n{resume_hint}"),
+        (_, true) => format!("\n{resume_hint}, or {skip}"),
     }
 }
 
@@ -487,14 +491,14 @@ mod tests {
 
     #[test]
     fn suggests_other_region_when_stalled() {
-        let stalled = PublishError::Stalled {
+        let stalled_error = PublishError::Stalled {
             waited: Duration::from_secs(5),
             events: 1,
             sent: 1,
             last: "NOT_LEADER".into(),
             stored: meridian_sdk::Stored::Unknown,
         };
-        for (error, has_advice) in [(stalled, true), (PublishError::Closed, false)] {
+        for (error, has_advice) in [(stalled_error, true), (PublishError::Closed, false)] {
             let Err(failure) = build_outcome("x", Some(&(1, error)), SendOutcome::Failed, "so far") else {
                 panic!("it failed")
             };
@@ -509,20 +513,21 @@ mod tests {
 
     #[test]
     fn reports_quota_instead_of_unreachable_nodes() {
-        let stalled = PublishError::Stalled {
+        let stalled_error = PublishError::Stalled {
             waited: Duration::from_secs(5),
             events: 1,
             sent: 1,
             last: meridian_sdk::ApiError::new(Reason::QuotaExceeded, "it allows nothing").to_string(),
             stored: meridian_sdk::Stored::No,
         };
-        let failure = build_outcome("x", Some(&(1, stalled)), SendOutcome::Failed, "so far").unwrap_err();
+        let failure =
+            build_outcome("x", Some(&(1, stalled_error)), SendOutcome::Failed, "so far").unwrap_err();
         assert!(failure.exit == Exit::Rejected && failure.message.ends_with(QUOTA_ADVICE), "{failure:?}");
     }
 
     #[test]
     fn reports_both_failed_event_and_invalid_line() {
-        let invalid = |events_before, is_skippable| {
+        let invalid_input_outcome = |events_before, is_skippable| {
             SendOutcome::InvalidInput(InputError {
                 line_number: 9,
                 reason: "no JSON".into(),
@@ -530,8 +535,10 @@ mod tests {
                 is_skippable,
             })
         };
-        let failed = (3, PublishError::Closed);
-        let Err(combined_failure) = build_outcome("x", Some(&failed), invalid(8, true), "so far") else {
+        let failed_event = (3, PublishError::Closed);
+        let Err(combined_failure) =
+            build_outcome("x", Some(&failed_event), invalid_input_outcome(8, true), "so far")
+        else {
             panic!("it failed")
         };
         assert_eq!(combined_failure.exit, Exit::Rejected);
@@ -545,7 +552,8 @@ mod tests {
             (0, true, "\nfix the input, or skip this event with --skip 1"),
             (0, false, ""),
         ] {
-            let result = build_outcome("x", None, invalid(events_before, is_skippable), "so far");
+            let result =
+                build_outcome("x", None, invalid_input_outcome(events_before, is_skippable), "so far");
             let Err(failure) = result else { panic!("invalid input must fail") };
             let message = format!("x, line 9: no JSON\nstopped at that line; so far{advice}");
             assert_eq!((failure.exit, failure.message), (Exit::BadInput, message));

@@ -19,7 +19,7 @@ const BUFFERING_NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// Time without an acknowledgement after which advice is printed.
 const STALL_NOTICE_DELAY: Duration = Duration::from_secs(8);
 
-pub struct Progress {
+pub struct PublishProgress {
     bar: Option<ProgressBar>,
     input_size_bytes: Option<u64>,
     bytes_read: Arc<AtomicU64>,
@@ -32,7 +32,7 @@ pub struct Progress {
     stall_reported: bool,
 }
 
-impl Progress {
+impl PublishProgress {
     pub fn new(input: &Input) -> Self {
         let bar = std::io::stderr().is_terminal().then(|| {
             let (bar, template) = match input.size_bytes {
@@ -87,14 +87,14 @@ impl Progress {
         if let Some(last_error) = last_error {
             message += &format!(" (retrying: {last_error})");
         }
-        let position = self.bytes_read.load(Ordering::Relaxed);
+        let bytes_read = self.bytes_read.load(Ordering::Relaxed);
         if let Some(bar) = &self.bar {
-            bar.set_position(position);
+            bar.set_position(bytes_read);
             bar.set_message(message);
         } else if self.last_printed_at.elapsed() >= PLAIN_OUTPUT_INTERVAL {
             self.last_printed_at = Instant::now();
             match self.input_size_bytes.filter(|size| *size > 0) {
-                Some(size) => eprintln!("acknowledged {message}; {}% read", position * 100 / size),
+                Some(size) => eprintln!("acknowledged {message}; {}% read", bytes_read * 100 / size),
                 None => eprintln!("acknowledged {message}"),
             }
         }

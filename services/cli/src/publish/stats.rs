@@ -16,9 +16,9 @@ use tokio::sync::{Notify, mpsc};
 /// An event that was sent and is awaiting its outcome.
 pub struct PendingEvent {
     /// Input line of the event, counted from 1.
-    pub line: u64,
+    pub line_number: u64,
     /// Position among the input's events, counted from 1.
-    pub index: u64,
+    pub event_number: u64,
     /// Size of the event's value.
     pub value_bytes: u64,
     /// Resolves to the acknowledgement or the error.
@@ -30,11 +30,13 @@ pub async fn record_deliveries(
     mut deliveries: mpsc::UnboundedReceiver<PendingEvent>,
     stats: Arc<Mutex<PublishStats>>,
 ) {
-    while let Some(PendingEvent { line, index, value_bytes, mut delivery }) = deliveries.recv().await {
+    while let Some(PendingEvent { line_number, event_number, value_bytes, mut delivery }) =
+        deliveries.recv().await
+    {
         let result = (&mut delivery).await;
         let stored_regions = result.as_ref().map_or(0, |ack| ack.regions.len());
         let mut stats = stats.lock();
-        stats.record((line, index), value_bytes, result);
+        stats.record((line_number, event_number), value_bytes, result);
         stats.record_regions(stored_regions, delivery.missing_regions());
     }
 }
@@ -48,17 +50,17 @@ pub struct PublishStats {
     not_stored_events: u64,
     /// Failed events that may have been stored.
     unconfirmed_events: u64,
-    /// Last line up to which all events are acknowledged.
+    /// The last input line up to which every event is acknowledged.
     acked_through_line: u64,
-    /// Index of the last event up to which all events are acknowledged.
+    /// The number of events at the start of the input that are all acknowledged.
     acked_through_event: u64,
     acked_after_failure: u64,
     first_failure: Option<(u64, PublishError)>,
     failure_notify: Arc<Notify>,
     ack_latency_micros: Histogram<u64>,
     lanes: BTreeMap<Lane, LaneStats>,
-    /// Number of regions that must store each event, from `--regions` or the stream's `min_regions`. The latter is only
-    /// known once an event falls short of it. 0 if unknown.
+    /// Number of regions that must store each event, or 0 if unknown. Comes from `--regions` or the stream's
+    /// `min_regions`, which is learnt only when an event reaches too few regions.
     required_regions: u32,
     /// Events acknowledged before they reached the required number of regions.
     under_replicated_events: u64,
@@ -117,8 +119,8 @@ impl PublishStats {
         } else {
             self.acked_after_failure += 1;
         }
-        let latency = u64::try_from(ack.latency.as_micros()).unwrap_or(MAX_LATENCY_MICROS);
-        self.ack_latency_micros.saturating_record(latency);
+        let latency_micros = u64::try_from(ack.latency.as_micros()).unwrap_or(MAX_LATENCY_MICROS);
+        self.ack_latency_micros.saturating_record(latency_micros);
         let lane = self.lanes.entry(ack.lane).or_insert(LaneStats {
             first_offset: ack.offset,
             last_offset: ack.offset,
@@ -153,23 +155,23 @@ impl PublishStats {
 
     /// Describes how many events are acknowledged, unconfirmed and not stored.
     pub fn progress_text(&self) -> String {
-        let mut text = format!("{} acknowledged", human::events(self.acked_events));
+        let mut progress = format!("{} acknowledged", human::events(self.acked_events));
         if self.acked_through_line > 0 {
-            text += &format!(", including all up to line {}", self.acked_through_line);
+            progress += &format!(", including all up to line {}", self.acked_through_line);
         }
         if self.unconfirmed_events > 0 {
-            text += &format!(
+            progress += &format!(
                 "; {} sent but not acknowledged, and possibly stored",
                 human::events(self.unconfirmed_events)
             );
         }
         if self.not_stored_events > 0 {
-            text += &format!(
+            progress += &format!(
                 "; {} not stored; the rest of the input was not sent",
                 human::events(self.not_stored_events)
             );
         }
-        text
+        progress
     }
 
     /// Explains how to publish the remaining events. Call it once every sent event has an outcome.
@@ -197,7 +199,7 @@ impl PublishStats {
     }
 
     pub fn summary(&self, stream: &str, elapsed: Duration) -> Summary {
-        let latency = |quantile| self.ack_latency_micros.value_at_quantile(quantile) as f64 / 1000.0;
+        let latency_micros = |quantile| self.ack_latency_micros.value_at_quantile(quantile) as f64 / 1000.0;
         let seconds = elapsed.as_secs_f64();
         Summary {
             stream: stream.to_owned(),
@@ -213,8 +215,8 @@ impl PublishStats {
             seconds,
             events_per_second: self.acked_events as f64 / seconds.max(0.001),
             ack_ms: (self.acked_events > 0).then(|| Latency {
-                p50: latency(0.5),
-                p99: latency(0.99),
+                p50: latency_micros(0.5),
+                p99: latency_micros(0.99),
                 max: self.ack_latency_micros.max() as f64 / 1000.0,
             }),
             lanes: self
@@ -254,8 +256,8 @@ pub struct Summary {
     unanswered: u64,
     /// Acknowledged events that were lost because their stream was deleted.
     deleted: u64,
-    /// Number of regions that must store each event, from `--regions` or the stream's `min_regions`. The latter is only
-    /// known once an event falls short of it. 0 if unknown.
+    /// Number of regions that must store each event, or 0 if unknown. Comes from `--regions` or the stream's
+    /// `min_regions`, which is learnt only when an event reaches too few regions.
     regions: u32,
     /// Stored events that had not reached the required number of regions by the timeout.
     not_in_regions: u64,
@@ -290,12 +292,18 @@ impl fmt::Display for Summary {
             human::events(self.events),
             human::bytes(self.bytes),
             self.stream,
-            human::time(Duration::from_secs_f64(self.seconds)),
+            human::format_duration(Duration::from_secs_f64(self.seconds)),
             human::count(self.events_per_second as u64),
         )?;
         if let Some(ack) = &self.ack_ms {
-            let time = |ms: f64| human::time(Duration::from_secs_f64(ms / 1000.0));
-            write!(f, "; ack p50 {}, p99 {}, max {}", time(ack.p50), time(ack.p99), time(ack.max))?;
+            let format_ms = |ms: f64| human::format_duration(Duration::from_secs_f64(ms / 1000.0));
+            write!(
+                f,
+                "; ack p50 {}, p99 {}, max {}",
+                format_ms(ack.p50),
+                format_ms(ack.p99),
+                format_ms(ack.max)
+            )?;
         }
         if self.not_in_regions > 0 {
             let (events, regions) = (human::events(self.not_in_regions), self.regions);
@@ -328,7 +336,7 @@ mod tests {
 
     #[test]
     fn reports_events_not_in_enough_regions() {
-        // In the second case, the requirement comes from the stream instead of the command.
+        // With `requested` set to `None`, the required region count comes from the stream's settings.
         for (requested, expected) in [(Some(2), 2), (None, 3)] {
             let mut stats = PublishStats::new().with_required_regions(requested);
             stats.record((1, 1), 10, ack(0, 1));

@@ -185,8 +185,8 @@ async fn update(args: Update) -> Outcome {
     }
     args.selector.set_protection(&admin, GroupKind::Queue, args.deletion_protection).await?;
     let mut settings = existing_queue.queue.unwrap_or_default();
-    // Clear the default dead-letter stream name, because sending a name explicitly requires permission to publish to
-    // that stream.
+    // Omit the dead-letter stream name if it is the default, because sending a name explicitly requires permission to
+    // publish to that stream.
     if settings.dead_letters == format!("{stream}.{queue}.dead") {
         settings.dead_letters.clear();
     }
@@ -259,15 +259,15 @@ mod tests {
 
     #[test]
     fn shared_subcommands_use_queue_wording() {
-        for line in [
+        for command_line in [
             "list orders --lag",
             "describe orders mails",
             "reset orders mails --to end",
             "delete orders mails -y",
         ] {
-            let line = format!("meridian queue {line} --endpoint a:1");
-            let parsed = Cli::try_parse_from(line.split(' ')).unwrap().command;
-            assert!(matches!(parsed, CliCommand::Queue(_)), "{line}");
+            let command_line = format!("meridian queue {command_line} --endpoint a:1");
+            let parsed_command = Cli::try_parse_from(command_line.split(' ')).unwrap().command;
+            assert!(matches!(parsed_command, CliCommand::Queue(_)), "{command_line}");
         }
         let mut root = Cli::command();
         root.build();

@@ -65,15 +65,15 @@ impl FromStr for EventPosition {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.trim_start().starts_with('{') {
-            let row: EventJson = serde_json::from_str(text)
+            let event_json: EventJson = serde_json::from_str(text)
                 .map_err(|error| format!("invalid event JSON: {error}; {ACCEPTED_FORMS}"))?;
-            if let Some(original_position) = row.original_position() {
+            if let Some(original_position) = event_json.original_position() {
                 return Ok(original_position);
             }
-            let EventJson { partition, origin: region, incarnation, offset, .. } = row;
+            let EventJson { partition, origin: region, incarnation, offset, .. } = event_json;
             return Ok(Self { partition, region, incarnation, offset });
         }
-        let parse = || {
+        let parse_slash_form = || {
             let (partition, rest) = text.split_once('/')?;
             let (origin, offset) = rest.split_once('/')?;
             let (region, incarnation) = match origin.split_once('@') {
@@ -84,7 +84,7 @@ impl FromStr for EventPosition {
             let region = Some(region).filter(|region| !region.is_empty())?.to_owned();
             Some(Self { partition, region, incarnation, offset })
         };
-        parse().ok_or_else(|| format!("invalid event position {text:?}: {ACCEPTED_FORMS}"))
+        parse_slash_form().ok_or_else(|| format!("invalid event position {text:?}: {ACCEPTED_FORMS}"))
     }
 }
 

@@ -72,9 +72,9 @@ mod tests {
         settings: QueueSettingsArgs,
     }
 
-    fn apply(line: &str, settings: QueueSettings) -> Result<QueueSettings, clap::Error> {
-        let words = std::iter::once("x").chain(line.split_whitespace());
-        TestCli::try_parse_from(words).map(|line| line.settings.apply(settings))
+    fn apply(command_line: &str, settings: QueueSettings) -> Result<QueueSettings, clap::Error> {
+        let words = std::iter::once("x").chain(command_line.split_whitespace());
+        TestCli::try_parse_from(words).map(|command_line| command_line.settings.apply(settings))
     }
 
     fn sample_settings() -> QueueSettings {
@@ -97,8 +97,8 @@ mod tests {
         let expected =
             QueueSettings { lease_ms: 120_000, delay_ms: 0, ordered_by_key: false, ..sample_settings() };
         assert_eq!(changed_settings, expected);
-        let line = "--ordered-by-key --max-tries 3 --dead-letters lost --retry-after 500ms";
-        let new_settings = apply(line, QueueSettings::default()).unwrap();
+        let command_line = "--ordered-by-key --max-tries 3 --dead-letters lost --retry-after 500ms";
+        let new_settings = apply(command_line, QueueSettings::default()).unwrap();
         assert!(new_settings.ordered_by_key);
         assert_eq!(
             (new_settings.max_tries, new_settings.dead_letters.as_str(), new_settings.retry_after_ms),
@@ -108,8 +108,8 @@ mod tests {
 
     #[test]
     fn rejects_zero_and_unitless_values() {
-        for line in ["--lease 0s", "--retry-after 0ms", "--max-tries 0", "--lease 5"] {
-            assert!(apply(line, sample_settings()).is_err(), "{line}");
+        for command_line in ["--lease 0s", "--retry-after 0ms", "--max-tries 0", "--lease 5"] {
+            assert!(apply(command_line, sample_settings()).is_err(), "{command_line}");
         }
     }
 }

@@ -69,9 +69,9 @@ struct EventStatus {
 pub async fn run(args: WhyArgs) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
-    let row = suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
+    let stream_info = suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     let regions = region_names(&admin).await?;
-    let (lane, offset) = args.event.resolve(StreamId(row.id), &regions)?;
+    let (lane, offset) = args.event.resolve(StreamId(stream_info.id), &regions)?;
     let result = admin.queued_event(stream, queue, lane, offset).await;
     let status = EventStatus::new(suggest::for_group(&admin, stream, queue, result).await?, &regions)?;
     if args.json {
@@ -202,8 +202,12 @@ mod tests {
 
     #[test]
     fn describes_each_event_state() {
-        let leased = GetQueuedEventResponse { worker: "mails-0".into(), ..response(State::Leased, 2, "") };
-        assert_eq!(describe(leased), "leased by mails-0 until 2025-12-24T03:31:54Z (in 12 s): attempt 2");
+        let leased_response =
+            GetQueuedEventResponse { worker: "mails-0".into(), ..response(State::Leased, 2, "") };
+        assert_eq!(
+            describe(leased_response),
+            "leased by mails-0 until 2025-12-24T03:31:54Z (in 12 s): attempt 2"
+        );
         let origin = Some(v1::Origin { region: 1, incarnation: 1 });
         let blocking_event = GetQueuedEventResponse {
             behind: Some(16),

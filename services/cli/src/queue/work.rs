@@ -63,7 +63,7 @@ struct CommandRunner {
     with_metadata: bool,
     regions: RegionNames,
     /// Stops all workers when cancelled.
-    stop: CancellationToken,
+    shutdown_token: CancellationToken,
     /// Events left under `--limit`, not counting the one that each worker has already reserved. `None` without
     /// `--limit`.
     remaining_events: Option<Mutex<u64>>,
@@ -98,11 +98,11 @@ pub async fn work(args: Work) -> Outcome {
     let client = args.selector.client()?;
     let admin = client.admin();
     let GroupSelector { stream, group: queue, .. } = &args.selector;
-    let stop = CancellationToken::new();
-    let signals = Signals::cancel_on_signal(stop.clone())?;
+    let shutdown_token = CancellationToken::new();
+    let signals = Signals::cancel_on_signal(shutdown_token.clone())?;
     // With `--limit`, start several workers that each lease one event at a time. Leasing a batch could exceed the
     // limit and use up delivery attempts of events that are never run.
-    let (workers, concurrency) = match args.limit {
+    let (worker_count, concurrency) = match args.limit {
         Some(limit) => (limit.min(u64::from(args.concurrency)), 1),
         None => (1, usize::from(args.concurrency)),
     };
@@ -111,12 +111,12 @@ pub async fn work(args: Work) -> Outcome {
         command: args.command,
         with_metadata: args.with_metadata,
         regions: region_names(&admin).await?,
-        stop,
-        remaining_events: args.limit.map(|limit| Mutex::new(limit - workers)),
+        shutdown_token,
+        remaining_events: args.limit.map(|limit| Mutex::new(limit - worker_count)),
         fatal_error: OnceLock::new(),
     });
-    let worker = || client.queue_worker(stream, queue, options.clone());
-    for result in join_all((0..workers).map(|_| run_worker(worker(), Arc::clone(&runner)))).await {
+    let new_worker = || client.queue_worker(stream, queue, options.clone());
+    for result in join_all((0..worker_count).map(|_| run_worker(new_worker(), Arc::clone(&runner)))).await {
         suggest::for_stream(&admin, stream, result).await?;
     }
     match runner.fatal_error.get() {
@@ -127,7 +127,7 @@ pub async fn work(args: Work) -> Outcome {
 
 /// Runs a worker until all workers are stopped or it reaches the event limit.
 async fn run_worker(worker: QueueWorker, runner: Arc<CommandRunner>) -> Result<(), SdkError> {
-    let (stopper, stop) = (worker.stopper(), runner.stop.clone());
+    let (stopper, shutdown_token) = (worker.stopper(), runner.shutdown_token.clone());
     let job_stopper = stopper.clone();
     let handle_job =
         move |job| JobGuard { runner: Arc::clone(&runner), stopper: job_stopper.clone() }.handle(job);
@@ -137,18 +137,19 @@ async fn run_worker(worker: QueueWorker, runner: Arc<CommandRunner>) -> Result<(
     ));
     let result = tokio::select! {
         result = &mut worker_future => result,
-        () = stop.cancelled() => {
+        () = shutdown_token.cancelled() => {
             stopper.stop();
             worker_future.await
         }
     };
     if result.is_err() {
-        stop.cancel();
+        shutdown_token.cancel();
     }
     result
 }
 
-/// Lives while one event is processed. On drop, it stops the worker if the event limit is reached.
+/// A guard that is held while one event is processed. Dropping the guard stops the worker if the `--limit` event count
+/// is reached.
 struct JobGuard {
     runner: Arc<CommandRunner>,
     stopper: Stopper,
@@ -189,7 +190,7 @@ impl CommandRunner {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
                 let reason = format!("cannot run {}: {error}", self.command[0].display());
                 let _ = self.fatal_error.set(reason);
-                self.stop.cancel();
+                self.shutdown_token.cancel();
                 return Err(error.into());
             }
             output => output?,
@@ -243,13 +244,13 @@ async fn run_command(command: &[OsString], input: Bytes, attempt: u32) -> io::Re
         }
         Ok::<_, io::Error>(stderr_text)
     };
-    let wait = async {
+    let wait_for_exit = async {
         let status = child.wait().await;
         // Disarm the guard, because the exited command's process ID may be reused.
         guard.0 = None;
         status
     };
-    let ((), stderr, status) = tokio::join!(write_stdin, read_stderr, wait);
+    let ((), stderr, status) = tokio::join!(write_stdin, read_stderr, wait_for_exit);
     Ok(Output { status: status?, stdout: Vec::new(), stderr: stderr? })
 }
 
@@ -281,11 +282,11 @@ mod tests {
     async fn exit_code_determines_job_result() {
         assert_eq!(outcome_of("test \"$(cat)\" = paid", "paid").await, Ok(()));
         assert_eq!(outcome_of("test \"$MERIDIAN_TRY\" = 2", "").await, Ok(()));
-        let busy = outcome_of("echo busy >&2; echo >&2; exit 1", "paid").await;
-        assert_eq!(busy, Err(JobError::retry("busy")));
+        let retry_result = outcome_of("echo busy >&2; echo >&2; exit 1", "paid").await;
+        assert_eq!(retry_result, Err(JobError::retry("busy")));
         assert_eq!(outcome_of("exit 3", "").await, Err(JobError::retry("exit status: 3")));
-        let rejected = outcome_of("echo 'no such customer' >&2; exit 65", "paid").await;
-        assert_eq!(rejected, Err(JobError::reject("no such customer")));
+        let reject_result = outcome_of("echo 'no such customer' >&2; exit 65", "paid").await;
+        assert_eq!(reject_result, Err(JobError::reject("no such customer")));
     }
 
     #[test]
@@ -328,8 +329,11 @@ mod tests {
             () = wait_until(|| file.exists()) => {}
         }
         let child_pid = std::fs::read_to_string(&file).unwrap();
-        let stat = format!("/proc/{}/stat", child_pid.trim());
+        let proc_stat = format!("/proc/{}/stat", child_pid.trim());
         // Wait until the child process is gone or a zombie.
-        wait_until(|| !std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z "))).await;
+        wait_until(|| {
+            !std::fs::read_to_string(&proc_stat).is_ok_and(|proc_stat| !proc_stat.contains(") Z "))
+        })
+        .await;
     }
 }

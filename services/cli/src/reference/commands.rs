@@ -51,10 +51,10 @@ fn collect_leaves<'a>(path: &str, command: &'a Command, leaves: &mut Vec<LeafCom
 fn render_section(leaf: &LeafCommand<'_>) -> String {
     let usage = leaf.command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ");
-    let mut text =
+    let mut section =
         format!("\n## {}\n\n{}\n\n```\n{usage}\n```\n", leaf.path, description(leaf.command, true));
     for alias in leaf.command.get_visible_aliases() {
-        text += &format!("\nAlias: `{alias}`\n");
+        section += &format!("\nAlias: `{alias}`\n");
     }
     let after_help = leaf
         .command
@@ -65,14 +65,14 @@ fn render_section(leaf: &LeafCommand<'_>) -> String {
     let (connection_args, own_args): (Vec<&Arg>, Vec<&Arg>) =
         visible_args(leaf.command).partition(|arg| is_connection_option(arg));
     if !own_args.is_empty() {
-        text += &format!("\n{}", options_table(own_args));
+        section += &format!("\n{}", options_table(own_args));
     }
     if !connection_args.is_empty() {
         let names: Vec<String> = connection_args.iter().map(|arg| format!("`{}`", arg_name(arg))).collect();
-        let link = CONNECTION_HEADING.to_lowercase().replace(' ', "-");
-        text += &format!("\n[{CONNECTION_HEADING}](#{link}): {}\n", names.join(", "));
+        let heading_anchor = CONNECTION_HEADING.to_lowercase().replace(' ', "-");
+        section += &format!("\n[{CONNECTION_HEADING}](#{heading_anchor}): {}\n", names.join(", "));
     }
-    text + &after_help
+    section + &after_help
 }
 
 /// Returns the connection options of all commands, without duplicates.
@@ -99,26 +99,30 @@ fn visible_args(command: &Command) -> impl Iterator<Item = &Arg> {
 }
 
 fn options_table<'a>(args: impl IntoIterator<Item = &'a Arg>) -> String {
-    let row = |arg: &Arg| {
+    let to_table_row = |arg: &Arg| {
         let takes_value = arg.get_action().takes_values();
         let defaults = arg.get_default_values().iter().filter(|_| takes_value);
         let default = defaults.map(|value| format!("`{}`", value.to_string_lossy())).collect::<Vec<_>>();
         let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string);
         [option_syntax(arg), default.join(", "), help.map(|help| with_full_stop(&help)).unwrap_or_default()]
     };
-    markdown_table(["option", "default", "description"], args.into_iter().map(row))
+    markdown_table(["option", "default", "description"], args.into_iter().map(to_table_row))
 }
 
 /// Formats an option's syntax, such as `-p`, `--partitions N`.
 fn option_syntax(arg: &Arg) -> String {
-    let values: Vec<&str> = arg.get_value_names().into_iter().flatten().map(|name| name.as_str()).collect();
-    let value = if arg.get_action().takes_values() { values.join(" ") } else { String::new() };
+    let value_names: Vec<&str> =
+        arg.get_value_names().into_iter().flatten().map(|name| name.as_str()).collect();
+    let value_placeholder =
+        if arg.get_action().takes_values() { value_names.join(" ") } else { String::new() };
     if arg.is_positional() {
-        return format!("`{value}`");
+        return format!("`{value_placeholder}`");
     }
     let mut forms: Vec<String> = arg.get_short().map(|short| format!("`-{short}`")).into_iter().collect();
-    let longs = arg.get_long_and_visible_aliases().unwrap_or_default();
-    forms.extend(longs.iter().map(|long| format!("`{}`", format!("--{long} {value}").trim_end())));
+    let long_names = arg.get_long_and_visible_aliases().unwrap_or_default();
+    forms.extend(
+        long_names.iter().map(|long| format!("`{}`", format!("--{long} {value_placeholder}").trim_end())),
+    );
     forms.join(", ")
 }
 
@@ -127,8 +131,8 @@ fn arg_name(arg: &Arg) -> String {
 }
 
 fn description(command: &Command, use_long_help: bool) -> String {
-    let short = command.get_about();
-    let text = if use_long_help { command.get_long_about().or(short) } else { short };
+    let short_about = command.get_about();
+    let text = if use_long_help { command.get_long_about().or(short_about) } else { short_about };
     text.map(|text| with_full_stop(&text.to_string())).unwrap_or_default()
 }
 

@@ -47,12 +47,12 @@ pub fn render_page() -> String {
 
 /// Converts `NotFound` to `NOT_FOUND`, the spelling of gRPC status codes.
 fn to_screaming_snake_case(name: &str) -> String {
-    let mut text = String::new();
+    let mut converted_name = String::new();
     for (index, ch) in name.char_indices() {
         if index > 0 && ch.is_ascii_uppercase() {
-            text.push('_');
+            converted_name.push('_');
         }
-        text.push(ch.to_ascii_uppercase());
+        converted_name.push(ch.to_ascii_uppercase());
     }
-    text
+    converted_name
 }

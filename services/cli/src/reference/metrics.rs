@@ -1,6 +1,6 @@
 //! Generates the reference page for a node's metrics from their definitions.
 
-use meridian_node::{MetricRow, list_metrics};
+use meridian_node::{MetricDescription, list_metrics};
 
 use super::{markdown_table, page_header};
 
@@ -19,14 +19,15 @@ These metrics are still exported under their old names, with unchanged values. N
 
 pub fn render_page() -> String {
     let (legacy_metrics, current_metrics): (Vec<_>, Vec<_>) =
-        list_metrics().into_iter().partition(|row| row.renamed.is_some());
+        list_metrics().into_iter().partition(|row| row.replacement_name.is_some());
     let current_metrics = current_metrics.into_iter().map(|row| {
         let labels: Vec<String> = row.label_names.iter().map(|label| format!("`{label}`")).collect();
         [format!("`{}`", row.name), row.kind, labels.join(", "), format!("{}.", row.help)]
     });
-    let legacy_metrics = legacy_metrics.into_iter().map(|MetricRow { name, kind, renamed, .. }| {
-        [format!("`{name}`"), kind, format!("`{}`", renamed.unwrap_or_default())]
-    });
+    let legacy_metrics =
+        legacy_metrics.into_iter().map(|MetricDescription { name, kind, replacement_name, .. }| {
+            [format!("`{name}`"), kind, format!("`{}`", replacement_name.unwrap_or_default())]
+        });
     page_header("Metrics", "`services/api/transport/src/metrics/table.rs`")
         + INTRO
         + &markdown_table(["metric", "type", "labels", "meaning"], current_metrics)

@@ -53,12 +53,12 @@ fn page_header(title: &str, source: &str) -> String {
 
 /// Formats a Markdown table.
 fn markdown_table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
-    let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
-    let mut text = line(&columns.map(str::to_owned)) + &line(&columns.map(|_| "---".to_owned()));
+    let format_row = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
+    let mut table = format_row(&columns.map(str::to_owned)) + &format_row(&columns.map(|_| "---".to_owned()));
     for row in rows {
-        text += &line(&row.map(|cell| cell.replace('|', "\\|").replace('\n', " ")));
+        table += &format_row(&row.map(|cell| cell.replace('|', "\\|").replace('\n', " ")));
     }
-    text
+    table
 }
 
 #[cfg(test)]
@@ -74,10 +74,10 @@ mod tests {
     fn checked_in_pages_are_up_to_date() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference");
         for (name, text) in render_pages(Cli::command()) {
-            let checked_in = std::fs::read_to_string(dir.join(name)).unwrap_or_default();
-            let first_difference = text.lines().zip(checked_in.lines()).find(|(new, old)| new != old);
+            let checked_in_text = std::fs::read_to_string(dir.join(name)).unwrap_or_default();
+            let first_difference = text.lines().zip(checked_in_text.lines()).find(|(new, old)| new != old);
             assert!(
-                text == checked_in,
+                text == checked_in_text,
                 "docs/reference/{name} is stale. Regenerate it: meridian reference --out docs/reference\n{}",
                 first_difference.map(|(new, old)| format!("was: {old}\nnow: {new}")).unwrap_or_default()
             );

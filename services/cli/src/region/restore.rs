@@ -46,14 +46,15 @@ struct RestorePlan {
     region: String,
     /// The region's current incarnation (generation), which the restore ends.
     incarnation: u32,
-    /// The nodes whose majority must be lost for the catalog to accept the restore.
+    /// The voting nodes of the region. The catalog accepts the restore only if they have lost their majority.
     voters: Vec<u32>,
     lost: Vec<u32>,
     /// The surviving nodes that bootstrap the new incarnation.
     founders: Vec<u32>,
     /// The recoverable data of each shard, in shard order.
     shards: Vec<ShardRecovery>,
-    /// For each incarnation that will have ended after the restore, how much of its shards survives and on which nodes.
+    /// For each region incarnation that has ended or that this restore ends: how much of each shard survives, and on
+    /// which nodes.
     #[serde(skip)]
     past: Vec<v1::PastShards>,
     /// Number of events that the region is known to have accepted but that no reachable node stores. `None` if unknown.
@@ -188,7 +189,7 @@ fn build_plan(
     let founders: Vec<u32> = nodes.iter().filter(|node| !lost_nodes.contains(node)).copied().collect();
     let shards = (0..row.shards).map(|number| find_longest_replica(topology, row, number, reports)).collect();
     let past_incarnations = collect_past_shards(topology, row, &founders, reports);
-    let unreachable = topology.nodes.iter().map(|node| node.id).filter(|node| !has_responded(node));
+    let unreachable_nodes = topology.nodes.iter().map(|node| node.id).filter(|node| !has_responded(node));
     let missing_counts = estimate_missing_data(region, reports);
     Ok(RestorePlan {
         region: region.to_owned(),
@@ -199,21 +200,27 @@ fn build_plan(
         past: past_incarnations,
         missing_events: missing_counts.map(|(events, _)| events),
         missing_bytes: missing_counts.map(|(_, bytes)| bytes),
-        silent: unreachable.filter(|node| !lost_nodes.contains(node)).collect(),
+        silent: unreachable_nodes.filter(|node| !lost_nodes.contains(node)).collect(),
         lost: lost_nodes,
     })
 }
 
-/// Selects the voter set to send. The catalog checks a single set and rejects the restore if more than half of it
-/// survives.
+/// Selects the voter set for the restore request. The catalog checks this one set, and rejects the restore if more than
+/// half of it survives.
 ///
-/// If a survivor knows placement voters with a majority, the result is a shard's replica set that lost its majority, or
-/// else those voters. Otherwise it is a placement voter set that lost its majority. If no survivor knows any, it is all
-/// nodes of the region, so more of them must be declared lost.
-fn select_voters(row: &v1::Region, nodes: &[u32], lost_nodes: &[u32], reports: &[NodeReport]) -> Vec<u32> {
+/// - If the region's placement Raft group still has a majority: a shard's replica set that lost its majority, or else
+///   the placement voters.
+/// - If the placement group lost its majority: the voter set that lost it.
+/// - If no survivor knows the placement voters: all nodes of the region, so more of them must be declared lost.
+fn select_voters(
+    region_info: &v1::Region,
+    nodes: &[u32],
+    lost_nodes: &[u32],
+    reports: &[NodeReport],
+) -> Vec<u32> {
     let has_lost_majority =
         |set: &[u32]| 2 * set.iter().filter(|node| !lost_nodes.contains(node)).count() <= set.len();
-    let survivors = || reports.iter().filter(|reports| reports.shards.region == row.name);
+    let survivors = || reports.iter().filter(|reports| reports.shards.region == region_info.name);
     let voter_sets: Vec<Vec<&[u32]>> = survivors()
         .map(|reports| reports.topology.deciders.iter().map(|set| &set.nodes[..]).collect::<Vec<_>>())
         .filter(|sets: &Vec<_>| !sets.is_empty())
@@ -222,7 +229,7 @@ fn select_voters(row: &v1::Region, nodes: &[u32], lost_nodes: &[u32], reports: &
     // that was down during the change reports outdated sets.
     let has_majority = |sets: &&Vec<&[u32]>| !sets.iter().any(|set| has_lost_majority(set));
     if let Some(sets) = voter_sets.iter().find(has_majority) {
-        return find_lost_replica_set(row.id, &survivors, has_lost_majority)
+        return find_lost_replica_set(region_info.id, &survivors, has_lost_majority)
             .unwrap_or_else(|| sets[0].to_vec());
     }
     let lost_set = voter_sets.iter().flatten().find(|set| has_lost_majority(set));
@@ -243,9 +250,10 @@ fn find_lost_replica_set<'a, S: Iterator<Item = &'a NodeReport>>(
         .filter(|shard| !shard.members.is_empty() && is_local_origin(shard))
     {
         let origin = shard.origin.unwrap_or_default();
-        let entry = newest_replica_sets.entry((origin.region, origin.incarnation, shard.number)).or_default();
-        if shard.version >= entry.0 {
-            *entry = (shard.version, &shard.members);
+        let newest_set =
+            newest_replica_sets.entry((origin.region, origin.incarnation, shard.number)).or_default();
+        if shard.version >= newest_set.0 {
+            *newest_set = (shard.version, &shard.members);
         }
     }
     newest_replica_sets
@@ -259,31 +267,31 @@ fn find_lost_replica_set<'a, S: Iterator<Item = &'a NodeReport>>(
 /// committed.
 fn find_longest_replica(
     topology: &GetTopologyResponse,
-    row: &v1::Region,
+    region_info: &v1::Region,
     number: u32,
     reports: &[NodeReport],
 ) -> ShardRecovery {
-    let is_match = |shard: &&v1::Shard| {
+    let is_requested_shard = |shard: &&v1::Shard| {
         let origin = shard.origin.unwrap_or_default();
-        (origin.region, origin.incarnation, shard.number) == (row.id, row.incarnation, number)
+        (origin.region, origin.incarnation, shard.number) == (region_info.id, region_info.incarnation, number)
     };
-    let applied = reports.iter().filter_map(|reports| {
-        let shard = reports.shards.shards.iter().find(is_match)?;
+    let applied_by_node = reports.iter().filter_map(|reports| {
+        let shard = reports.shards.shards.iter().find(is_requested_shard)?;
         Some((shard.applied, std::cmp::Reverse(reports.shards.node)))
     });
-    let longest_replica = applied.max().filter(|(through, _)| *through > 0);
+    let longest_replica = applied_by_node.max().filter(|(through, _)| *through > 0);
     let node = longest_replica.map(|(_, node)| node.0);
-    let region = node.and_then(|node| topology.nodes.iter().find(|row| row.id == node));
+    let region = node.and_then(|node| topology.nodes.iter().find(|region_info| region_info.id == node));
     ShardRecovery {
         number,
         through: longest_replica.map_or(0, |(through, _)| through),
         node,
-        region: region.map(|row| row.region.clone()),
+        region: region.map(|region_info| region_info.region.clone()),
     }
 }
 
-/// For every incarnation that has ended once `region` is restored, returns the furthest applied frame of each shard and
-/// how far each founder is behind.
+/// Returns each shard's highest applied seq and how far each surviving node is behind it. Covers every past region
+/// incarnation, including the one that restoring `region` ends.
 fn collect_past_shards(
     topology: &GetTopologyResponse,
     region: &v1::Region,
@@ -296,8 +304,8 @@ fn collect_past_shards(
         shard.map_or(0, |shard| shard.applied)
     };
     let ended_origins = topology.regions.iter().flat_map(|row| {
-        let end = row.incarnation + u32::from(row.id == region.id);
-        (1..end).map(move |incarnation| (v1::Origin { region: row.id, incarnation }, row.shards))
+        let next_incarnation = row.incarnation + u32::from(row.id == region.id);
+        (1..next_incarnation).map(move |incarnation| (v1::Origin { region: row.id, incarnation }, row.shards))
     });
     ended_origins
         .map(|(origin, shards)| {
@@ -322,20 +330,20 @@ fn collect_past_shards(
             };
             let non_founder_applied: Vec<u64> =
                 (0..shards as usize).map(|index| max_applied(index, Some(false))).collect();
-            let has_data = |(node, applied): &&(u32, Vec<u64>)| {
+            let is_founder_with_data = |(node, applied): &&(u32, Vec<u64>)| {
                 founders.contains(node) && applied.iter().any(|seq| *seq > 0)
             };
-            let holder =
+            let to_past_holder =
                 |(node, applied): &(u32, Vec<u64>)| v1::PastHolder { node: *node, lacks: lag(applied) };
-            let holders = reports.iter().filter(has_data).map(holder).collect();
+            let holders = reports.iter().filter(is_founder_with_data).map(to_past_holder).collect();
             let elsewhere_lacks = lag(&non_founder_applied);
             v1::PastShards { origin: Some(origin), holders, elsewhere_lacks, through: highest_seq }
         })
         .collect()
 }
 
-/// Estimates the events and bytes that the region reported but no other region stores, as the smallest last known
-/// backlog of any other region.
+/// Estimates how many of the region's events and bytes no other region stores. The estimate is the smallest last known
+/// mirroring backlog among the other regions.
 fn estimate_missing_data(region: &str, reports: &[NodeReport]) -> Option<(u64, u64)> {
     let mut backlogs: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for reports in reports.iter().filter(|reports| reports.shards.region != region) {
@@ -481,7 +489,7 @@ mod tests {
         add_shard(0, 2, 1, 8);
         add_shard(0, 2, 2, 99);
         let past_incarnations = build_plan(&topology, "us", &[2, 1], &reports).unwrap().past;
-        let holder = |node: u32, lag: &[u64]| v1::PastHolder { node, lacks: lag.to_vec() };
+        let to_past_holder = |node: u32, lag: &[u64]| v1::PastHolder { node, lacks: lag.to_vec() };
         let past_entry =
             |region: u32, incarnation: u32, through: &[u64], holders, elsewhere_lacks: &[u64]| {
                 v1::PastShards {
@@ -492,9 +500,9 @@ mod tests {
                 }
             };
         let expected = [
-            past_entry(1, 1, &[9, 4], vec![holder(3, &[4, 4])], &[0, 0]),
-            past_entry(1, 2, &[30, 0], vec![holder(3, &[10, 0])], &[0, 0]),
-            past_entry(2, 1, &[8], vec![holder(3, &[0])], &[8]),
+            past_entry(1, 1, &[9, 4], vec![to_past_holder(3, &[4, 4])], &[0, 0]),
+            past_entry(1, 2, &[30, 0], vec![to_past_holder(3, &[10, 0])], &[0, 0]),
+            past_entry(2, 1, &[8], vec![to_past_holder(3, &[0])], &[8]),
         ];
         assert_eq!(
             past_incarnations, expected,
@@ -505,11 +513,11 @@ mod tests {
     #[test]
     fn estimates_missing_data_from_other_regions() {
         let other_region_reports = [node_report(7, "eu", [9, 4], 3), node_report(8, "ap", [7, 6], 1)];
-        let all_lost = build_plan(&topology(&[]), "us", &[1, 2, 3], &other_region_reports).unwrap();
-        assert_eq!((all_lost.missing_events, all_lost.missing_bytes), (Some(1), Some(10)));
-        assert_eq!(all_lost.voters, [1, 2, 3, 4], "nobody can say who decided: all that there are");
-        let no_reports = build_plan(&topology(&[]), "us", &[1, 2, 3], &[]).unwrap();
-        assert_eq!((no_reports.missing_events, no_reports.shards[0].node), (None, None));
+        let all_lost_plan = build_plan(&topology(&[]), "us", &[1, 2, 3], &other_region_reports).unwrap();
+        assert_eq!((all_lost_plan.missing_events, all_lost_plan.missing_bytes), (Some(1), Some(10)));
+        assert_eq!(all_lost_plan.voters, [1, 2, 3, 4], "nobody can say who decided: all that there are");
+        let no_reports_plan = build_plan(&topology(&[]), "us", &[1, 2, 3], &[]).unwrap();
+        assert_eq!((no_reports_plan.missing_events, no_reports_plan.shards[0].node), (None, None));
     }
 
     #[test]
@@ -532,8 +540,8 @@ mod tests {
         assert_eq!(voters(&[1, 2], &[with_voters(4, &[])]), [1, 2, 3, 4], "nobody knows");
         // Node 3 was down while node 4 became the only voter, so the catalog rejects the restore.
         assert_eq!(voters(&[1, 2], &[outdated_report(), with_voters(4, &[&[4]])]), [4]);
-        let joint = with_voters(3, &[&[2, 3, 4], &[1, 2, 3]]);
-        assert_eq!(voters(&[1, 2], &[joint]), [1, 2, 3], "both would have to agree");
+        let joint_consensus_report = with_voters(3, &[&[2, 3, 4], &[1, 2, 3]]);
+        assert_eq!(voters(&[1, 2], &[joint_consensus_report]), [1, 2, 3], "both would have to agree");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Builds the files of a support bundle from the collected facts.
+//! Builds the files of a support bundle from the diagnostics collected from the cluster.
 
 use std::fmt::Write as _;
 
@@ -48,7 +48,7 @@ pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec
     let mut files = vec![
         BundleFile::new("README.txt", render_readme(&facts, now, hide_names)),
         BundleFile::json("check", &json!(report)),
-        BundleFile::new("check.txt", report.text(names, true)),
+        BundleFile::new("check.txt", report.render_text(names, true)),
         BundleFile::json("world", &overview_json(&facts.overview)),
         BundleFile::new("world.txt", top::render(&facts.overview, names, PAGE_WIDTH_COLUMNS).text()),
     ];
@@ -56,8 +56,8 @@ pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec
     files.extend(BundleFile::json_and_text("nodes", node::render(&topologies, names)));
     let shard_lists = facts.regions.iter().map(|region| (&region.topology, &region.shards));
     files.extend(BundleFile::json_and_text("shards", shard::render(shard_lists, names)));
-    for NodeFacts { info, report: node_report } in facts.nodes {
-        let name = |file: &str| format!("node-{}/{file}", info.id);
+    for NodeFacts { topology_entry, report: node_report } in facts.nodes {
+        let name = |file: &str| format!("node-{}/{file}", topology_entry.id);
         match node_report {
             Ok(node_report) => {
                 let GetNodeResponse { metrics, log, .. } = &node_report.response;
@@ -74,7 +74,8 @@ pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec
 }
 
 fn render_readme(facts: &ClusterFacts, now: Timestamp, hide_names: bool) -> String {
-    let unreported_nodes = facts.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.info.id);
+    let unreported_nodes =
+        facts.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.topology_entry.id);
     let unreported_nodes = facts.node_names.labels(&unreported_nodes.collect::<Vec<_>>());
     let stream_names_note = if hide_names {
         "Stream names are replaced by IDs, such as stream-17. Logs may still contain the names of \

@@ -101,9 +101,9 @@ impl NameRedactor {
                 Some((id, name)) => redacted += &format!("stream-{id}{}", &word[name.len()..]),
                 None => redacted += word,
             }
-            let next_word = tail.find(is_name_char).unwrap_or(tail.len());
-            redacted += &tail[..next_word];
-            remaining_text = &tail[next_word..];
+            let next_word_start = tail.find(is_name_char).unwrap_or(tail.len());
+            redacted += &tail[..next_word_start];
+            remaining_text = &tail[next_word_start..];
         }
         redacted
     }
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn redacts_stalled_transactions() {
-        let link = |name: &str| Link {
+        let link_for_stream = |name: &str| Link {
             transactions: vec![StalledTransaction {
                 lane: Some(Lane { stream_id: 17, ..Lane::default() }),
                 stream: Some(StreamRef { tenant: "default".into(), stream: name.into() }),
@@ -135,17 +135,17 @@ mod tests {
             }],
             ..Link::default()
         };
-        let mut redacted = link("orders");
+        let mut redacted = link_for_stream("orders");
         redactor().redact_link(&mut redacted);
-        assert_eq!(redacted, link("stream-17"));
+        assert_eq!(redacted, link_for_stream("stream-17"));
     }
 
     #[test]
     fn redacts_stream_labels_in_metrics() {
-        let text = "a_total{stream=\"orders\"} 1\na_total{stream=\"shop/orders.eu\"} 2\n\
+        let metrics_text = "a_total{stream=\"orders\"} 1\na_total{stream=\"shop/orders.eu\"} 2\n\
                     a_total{stream=\"gone\"} 3\na_total{stream=\"(others)\"} 4\nb{region=\"orders\"} 5\n";
         assert_eq!(
-            redactor().redact_metrics(text),
+            redactor().redact_metrics(metrics_text),
             "a_total{stream=\"stream-17\"} 1\na_total{stream=\"stream-18\"} 2\n\
              a_total{stream=\"stream-unknown\"} 3\na_total{stream=\"(others)\"} 4\nb{region=\"orders\"} 5\n"
         );

@@ -87,13 +87,14 @@ fn region_lines(region: &WorldRegion) -> Vec<StyledLine> {
         let text = format!("unknown for {}", human::pluralise(unknown_shards_line.into(), "shard"));
         StyledLine::default().append_at(36, StyledLine::styled(Tone::Warning, text))
     });
-    let notice = match (region.unreachable.as_str(), region.age_ms) {
+    let unreachable_notice = match (region.unreachable.as_str(), region.age_ms) {
         ("", _) => None,
         (reason, Some(age)) => Some(format!("  status is {} old: {reason}", format_millis(age))),
         (reason, None) => Some(format!("  no status received: {reason}")),
     };
-    let notice = notice.map(|notice| StyledLine::styled(Tone::Error, notice));
-    [Some(row), unknown_shards_line, notice].into_iter().flatten().collect()
+    let unreachable_notice =
+        unreachable_notice.map(|unreachable_notice| StyledLine::styled(Tone::Error, unreachable_notice));
+    [Some(row), unknown_shards_line, unreachable_notice].into_iter().flatten().collect()
 }
 
 /// Formats a region's data at risk. Shows `unknown` for an unreachable region, because its last report may be out of
@@ -176,12 +177,12 @@ fn state_label(link: &WorldLink) -> StyledLine {
 fn backlog_text(link: &WorldLink) -> (String, String) {
     let Some(status) = &link.link else { return ("?".to_owned(), "?".to_owned()) };
     let backlog = status.backlog.unwrap_or_default();
-    let is_lower_bound = status.region == link.reported_by;
+    let is_backlog_lower_bound = status.region == link.reported_by;
     match (backlog.events, is_backlog_known(status)) {
         (0, true) => ("0".to_owned(), "-".to_owned()),
         (events, true) if backlog.age_unknown => (human::short_count(events), "?".to_owned()),
         (events, true) => (human::short_count(events), format_millis(backlog.oldest_ms)),
-        (events, false) if events > 0 && is_lower_bound => {
+        (events, false) if events > 0 && is_backlog_lower_bound => {
             (format!("{}+", human::short_count(events)), "?".to_owned())
         }
         (_, false) => ("?".to_owned(), "?".to_owned()),
@@ -190,22 +191,23 @@ fn backlog_text(link: &WorldLink) -> (String, String) {
 
 /// Lays out the links with one row per origin and one column per destination.
 fn link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<StyledLine> {
-    let column = |position: usize| MATRIX_START_COLUMN + position * cell_width;
+    let cell_start_column = |position: usize| MATRIX_START_COLUMN + position * cell_width;
     let header =
         overview.regions.iter().enumerate().fold(StyledLine::plain("FROM"), |line, (position, region)| {
-            line.append_at(column(position), StyledLine::plain(format!("TO {}", region.name)))
+            line.append_at(cell_start_column(position), StyledLine::plain(format!("TO {}", region.name)))
         });
     let mut lines = vec![header];
     for origin in &overview.regions {
         let mut rows = vec![StyledLine::plain(&origin.name)];
         for (position, region) in overview.regions.iter().enumerate() {
-            let is_match = |link: &&WorldLink| link.origin == origin.name && link.region == region.name;
-            let cell_text = overview.links.iter().find(is_match).map(link_cell).unwrap_or_default();
+            let is_this_link = |link: &&WorldLink| link.origin == origin.name && link.region == region.name;
+            let cell_text = overview.links.iter().find(is_this_link).map(link_cell).unwrap_or_default();
             for (number, cell_text) in cell_text.into_iter().enumerate() {
                 if rows.len() == number {
                     rows.push(StyledLine::default());
                 }
-                rows[number] = std::mem::take(&mut rows[number]).append_at(column(position), cell_text);
+                rows[number] =
+                    std::mem::take(&mut rows[number]).append_at(cell_start_column(position), cell_text);
             }
         }
         lines.extend(rows);

@@ -24,7 +24,7 @@ const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 pub struct Screen {
     /// The original terminal settings. `None` if stdin is not a terminal.
     saved_termios: Option<Termios>,
-    quit: watch::Receiver<bool>,
+    quit_rx: watch::Receiver<bool>,
 }
 
 /// Returns the terminal width, or `None` if stdout is not a terminal.
@@ -41,9 +41,9 @@ fn terminal_size() -> Option<(usize, usize)> {
 impl Screen {
     /// Takes over the terminal. Key presses are read immediately and not echoed.
     pub fn open() -> Result<Self, Failure> {
-        let (quit_tx, quit) = watch::channel(false);
+        let (quit_tx, quit_rx) = watch::channel(false);
         let termios = if io::stdin().is_terminal() { tcgetattr(io::stdin()).ok() } else { None };
-        let screen = Self { saved_termios: termios, quit };
+        let screen = Self { saved_termios: termios, quit_rx };
         if let Some(mut termios) = screen.saved_termios.clone() {
             // Read key presses immediately and without echo. Disable Ctrl-Z, because suspending would leave the
             // terminal in this mode. Ctrl-C still works.
@@ -73,27 +73,28 @@ impl Screen {
     /// Draws as many lines as fit on the screen.
     pub fn draw(&self, lines: &[StyledLine]) -> Result<(), Failure> {
         let (width, height) = terminal_size().unwrap_or(DEFAULT_TERMINAL_SIZE);
-        let mut text = CURSOR_HOME.to_owned();
+        let mut frame_text = CURSOR_HOME.to_owned();
         let (visible_lines, hidden_lines) = match lines.len() {
             count if count > height => (height - 1, count + 1 - height),
             count => (count, 0),
         };
         for (index, line) in lines[..visible_lines].iter().enumerate() {
-            text += if index == 0 { "" } else { "\r\n" };
-            text += &line.render(width);
-            text += CLEAR_LINE;
+            frame_text += if index == 0 { "" } else { "\r\n" };
+            frame_text += &line.render(width);
+            frame_text += CLEAR_LINE;
         }
         if hidden_lines > 0 {
-            text += &format!("\r\n… {hidden_lines} more lines; enlarge the window to see them{CLEAR_LINE}");
+            frame_text +=
+                &format!("\r\n… {hidden_lines} more lines; enlarge the window to see them{CLEAR_LINE}");
         }
-        text += CLEAR_BELOW;
-        output::text(&text)?;
+        frame_text += CLEAR_BELOW;
+        output::text(&frame_text)?;
         io::stdout().flush().map_err(output::write_failure)
     }
 
     /// Waits until the user presses `q`.
     pub async fn wait_for_quit(&mut self) {
-        if self.quit.wait_for(|quit| *quit).await.is_err() {
+        if self.quit_rx.wait_for(|quit| *quit).await.is_err() {
             // The sender is gone because stdin is closed or not a terminal, so `q` can never arrive.
             std::future::pending().await
         }

@@ -104,8 +104,8 @@ impl RunningCommand {
 
     fn signal(&mut self, name: &str) {
         // Use the shell's built-in `kill`, because not every machine has the program.
-        let kill = ["-c", "kill -\"$0\" \"$1\"", name, &self.child().id().to_string()];
-        assert!(Command::new("sh").args(kill).status().unwrap().success());
+        let kill_args = ["-c", "kill -\"$0\" \"$1\"", name, &self.child().id().to_string()];
+        assert!(Command::new("sh").args(kill_args).status().unwrap().success());
     }
 
     fn wait(mut self) -> Output {
@@ -168,21 +168,26 @@ fn published_events_are_consumed_unchanged() {
     let mut up_to_latest: Vec<String> = stdout(&latest_output).lines().map(str::to_owned).collect();
     up_to_latest.sort();
     assert_eq!(up_to_latest, received_lines, "all that was acknowledged");
-    let at_the_end = run_against(&server, &["consume", "s", "--until-latest", "--from", "end"]);
-    assert_eq!((exit_code(&at_the_end), stdout(&at_the_end)), (0, String::new()), "{}", stderr(&at_the_end));
+    let from_end_output = run_against(&server, &["consume", "s", "--until-latest", "--from", "end"]);
+    assert_eq!(
+        (exit_code(&from_end_output), stdout(&from_end_output)),
+        (0, String::new()),
+        "{}",
+        stderr(&from_end_output)
+    );
 
-    let rows = run_against(&server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
-    let mut offsets = [0u64; 3];
-    for row in stdout(&rows).lines() {
+    let metadata_output = run_against(&server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
+    let mut next_offsets = [0u64; 3];
+    for row in stdout(&metadata_output).lines() {
         let row: Value = serde_json::from_str(row).unwrap();
         let partition = row["partition"].as_u64().unwrap() as usize;
-        assert_eq!(row["offset"], offsets[partition], "each lane in order");
-        offsets[partition] += 1;
+        assert_eq!(row["offset"], next_offsets[partition], "each lane in order");
+        next_offsets[partition] += 1;
         assert_eq!(row["origin"], "us");
         let value: Value = serde_json::from_str(row["value"].as_str().unwrap()).unwrap();
         assert_eq!(row["key"], value["plane"]);
     }
-    assert_eq!(offsets.iter().sum::<u64>(), 5000);
+    assert_eq!(next_offsets.iter().sum::<u64>(), 5000);
 }
 
 #[test]
@@ -205,8 +210,8 @@ fn publishes_up_to_invalid_line_and_reports_it() {
     );
     assert_eq!(stored_events(&server, 2), 2);
 
-    let large = format!("1\n\"{}\"\n", "x".repeat(1 << 20));
-    let path = write_file(&dir, "large.ndjson", large);
+    let oversized_input = format!("1\n\"{}\"\n", "x".repeat(1 << 20));
+    let path = write_file(&dir, "large.ndjson", oversized_input);
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path)]);
     assert_eq!(exit_code(&output), 2);
     assert!(
@@ -242,14 +247,14 @@ fn publish_skip_flag_resumes_without_duplicates() {
 
 /// Parses event rows and removes their position fields.
 fn without_positions(rows: &str) -> Vec<Value> {
-    let event = |row: &str| {
+    let strip_position = |row: &str| {
         let mut row: Value = serde_json::from_str(row).unwrap();
         for field in ["partition", "origin", "offset", "hlc"] {
             assert!(row.as_object_mut().unwrap().remove(field).is_some(), "{row}");
         }
         row
     };
-    rows.lines().map(event).collect()
+    rows.lines().map(strip_position).collect()
 }
 
 #[test]
@@ -385,10 +390,10 @@ fn reports_unreachable_node_and_retries() {
     let endpoint = server.endpoint();
     let args = ["stream", "list", "--json", "--timeout", "1m", "--endpoint", endpoint.as_str()];
     let mut list_command = RunningCommand::start(meridian_command(&args));
-    let mut notice = String::new();
-    BufReader::new(list_command.child().stderr.as_mut().unwrap()).read_line(&mut notice).unwrap();
+    let mut retry_notice = String::new();
+    BufReader::new(list_command.child().stderr.as_mut().unwrap()).read_line(&mut retry_notice).unwrap();
     for part in [endpoint.as_str(), "Connection refused", "60.0 s"] {
-        assert!(notice.contains(part), "no {part:?} in {notice}");
+        assert!(retry_notice.contains(part), "no {part:?} in {retry_notice}");
     }
     // The node comes back, as after a restart.
     server.restart();
@@ -472,9 +477,9 @@ fn server_rejection_exits_3_and_usage_error_exits_2() {
     let no_target = run(&["consume", "s"]);
     assert_eq!(exit_code(&no_target), 2);
     assert!(stderr(&no_target).contains("--cluster"), "{}", stderr(&no_target));
-    let help = run(&["--help"]);
-    assert_eq!(exit_code(&help), 0);
-    assert!(stdout(&help).contains("130  interrupted by Ctrl-C"), "{}", stdout(&help));
+    let help_output = run(&["--help"]);
+    assert_eq!(exit_code(&help_output), 0);
+    assert!(stdout(&help_output).contains("130  interrupted by Ctrl-C"), "{}", stdout(&help_output));
 }
 
 #[test]
@@ -614,9 +619,13 @@ fn creates_shows_updates_and_deletes_streams() {
     );
     let conflict_output = run_against(&server, &["stream", "create", "t", "--partitions", "5"]);
     assert_eq!(exit_code(&conflict_output), 3);
-    let zero_partitions = run_against(&server, &["stream", "create", "u", "--partitions", "0"]);
-    assert_eq!(exit_code(&zero_partitions), 2, "a limit, wherever it is checked");
-    assert!(stderr(&zero_partitions).contains("BAD_PARTITION_COUNT"), "{}", stderr(&zero_partitions));
+    let zero_partitions_output = run_against(&server, &["stream", "create", "u", "--partitions", "0"]);
+    assert_eq!(exit_code(&zero_partitions_output), 2, "a limit, wherever it is checked");
+    assert!(
+        stderr(&zero_partitions_output).contains("BAD_PARTITION_COUNT"),
+        "{}",
+        stderr(&zero_partitions_output)
+    );
     let update_output =
         run_against(&server, &["stream", "update", "t", "--partitions", "6", "--no-retention", "--json"]);
     assert_eq!(exit_code(&update_output), 0, "{}", stderr(&update_output));
@@ -754,19 +763,23 @@ fn multi_region_cluster_requires_region() {
     let server = FakeServer::start(13, 1);
     let dir = TempDir::new().unwrap();
     let cluster = write_cluster_file(&dir, &[("us", &server), ("eu", &server)]);
-    let no_region = run(&["consume", "s", "--cluster", path_str(&cluster)]);
-    assert_eq!(exit_code(&no_region), 2);
-    assert!(stderr(&no_region).contains("one of: us, eu"), "{}", stderr(&no_region));
+    let no_region_output = run(&["consume", "s", "--cluster", path_str(&cluster)]);
+    assert_eq!(exit_code(&no_region_output), 2);
+    assert!(stderr(&no_region_output).contains("one of: us, eu"), "{}", stderr(&no_region_output));
     let unknown_region = run(&["consume", "s", "--cluster", path_str(&cluster), "--region", "mars"]);
     assert_eq!(exit_code(&unknown_region), 2);
     assert!(stderr(&unknown_region).contains("us, eu"), "{}", stderr(&unknown_region));
     // Catalog commands need no region, because the catalog is the same everywhere.
     assert_eq!(exit_code(&run(&["stream", "list", "--cluster", path_str(&cluster)])), 0);
-    let lag = run(&["lag", "--json", "--cluster", path_str(&cluster)]);
-    assert_eq!(exit_code(&lag), 0, "{}", stderr(&lag));
-    assert_eq!(stdout_json(&lag)["at_risk"][0]["events"], 7);
-    let lag = run_against(&server, &["lag"]);
-    assert!(stdout(&lag).contains("data at risk (RPO) in us: 7 events, 70 B"), "{}", stdout(&lag));
+    let lag_output = run(&["lag", "--json", "--cluster", path_str(&cluster)]);
+    assert_eq!(exit_code(&lag_output), 0, "{}", stderr(&lag_output));
+    assert_eq!(stdout_json(&lag_output)["at_risk"][0]["events"], 7);
+    let lag_output = run_against(&server, &["lag"]);
+    assert!(
+        stdout(&lag_output).contains("data at risk (RPO) in us: 7 events, 70 B"),
+        "{}",
+        stdout(&lag_output)
+    );
 }
 
 #[test]
@@ -797,9 +810,9 @@ fn lists_nodes_and_moves_shards() {
     assert_eq!(exit_code(&run(&["node", "drain", "2"])), 0);
     assert_eq!(exit_code(&run(&["node", "drain", "2", "--undo"])), 0);
     assert_eq!(exit_code(&run(&["node", "remove", "2"])), 0);
-    let add =
+    let add_node_args =
         ["node", "add", "9", "--region", "us", "--disk", "d9", "--peer", "h:2", "--client", "http://h:1"];
-    let add_output = run(&add);
+    let add_output = run(&add_node_args);
     assert_eq!(
         (exit_code(&add_output), stderr(&add_output).contains("added node 9 to region us")),
         (0, true),
@@ -856,12 +869,12 @@ fn accepts_node_names_and_repeated_moves() {
         "{}",
         stderr(&repeat_output)
     );
-    let same_node = run(&["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "us-2"]);
+    let same_node_output = run(&["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "us-2"]);
     assert_eq!(
-        (exit_code(&same_node), stderr(&same_node).contains("PLACEMENT_REFUSED")),
+        (exit_code(&same_node_output), stderr(&same_node_output).contains("PLACEMENT_REFUSED")),
         (3, true),
         "{}",
-        stderr(&same_node)
+        stderr(&same_node_output)
     );
 
     nodes[0].control.lock().placement.members = (0..16).map(|shard| (shard, [1, 3].into())).collect();
@@ -891,15 +904,18 @@ fn reads_target_from_environment() {
     };
     let endpoint = server.endpoint();
     let (nodes, file) = (("MERIDIAN_ENDPOINT", endpoint.as_str()), ("MERIDIAN_CLUSTER", path_str(&cluster)));
-    let list = ["stream", "list", "--json"];
-    assert_eq!(stdout_json(&run_with_env(&[nodes], &list))[0]["name"], "s");
+    let list_args = ["stream", "list", "--json"];
+    assert_eq!(stdout_json(&run_with_env(&[nodes], &list_args))[0]["name"], "s");
     assert_eq!(
-        stdout_json(&run_with_env(&[file], &[&list[..], &["--region", "us"]].concat()))[0]["name"],
+        stdout_json(&run_with_env(&[file], &[&list_args[..], &["--region", "us"]].concat()))[0]["name"],
         "s"
     );
     let no_target = ("MERIDIAN_ENDPOINT", "http://127.0.0.1:9");
-    assert_eq!(exit_code(&run_with_env(&[no_target], &[&list[..], &["--endpoint", &endpoint]].concat())), 0);
-    let conflict_output = run_with_env(&[nodes, file], &list);
+    assert_eq!(
+        exit_code(&run_with_env(&[no_target], &[&list_args[..], &["--endpoint", &endpoint]].concat())),
+        0
+    );
+    let conflict_output = run_with_env(&[nodes, file], &list_args);
     assert_eq!(
         (exit_code(&conflict_output), stderr(&conflict_output).contains("both set")),
         (2, true),

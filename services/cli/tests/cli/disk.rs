@@ -17,8 +17,8 @@ fn run_meridian(args: &[&str]) -> Output {
 /// Runs a command and asserts its exit code. Returns its stdout and stderr.
 fn run_expecting(code: i32, args: &[&str]) -> (String, String) {
     let output = run_meridian(args);
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    let decode_utf8 = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
+    let (stdout, stderr) = (decode_utf8(&output.stdout), decode_utf8(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{args:?}: {stdout}{stderr}");
     (stdout, stderr)
 }
@@ -45,9 +45,9 @@ fn start_cluster(dir: &str) -> Child {
 /// Records what an inspection must not change: the names, contents and modification times of files and directories.
 fn snapshot_tree(path: &Path, entries: &mut BTreeMap<PathBuf, (Vec<u8>, [i64; 4])>) {
     let metadata = path.symlink_metadata().unwrap();
-    let times = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
+    let file_times = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
     let bytes = if metadata.is_dir() { Vec::new() } else { std::fs::read(path).unwrap() };
-    entries.insert(path.to_owned(), (bytes, times));
+    entries.insert(path.to_owned(), (bytes, file_times));
     if metadata.is_dir() {
         std::fs::read_dir(path).unwrap().for_each(|entry| snapshot_tree(&entry.unwrap().path(), entries));
     }
@@ -87,12 +87,12 @@ fn inspects_disk_without_modifying_it() {
     drop(dev.stdin.take());
     assert!(dev.wait().unwrap().success());
 
-    let snapshot = || {
+    let take_snapshot = || {
         let mut entries = BTreeMap::new();
         snapshot_tree(Path::new(&node), &mut entries);
         entries
     };
-    let initial_snapshot = snapshot();
+    let initial_snapshot = take_snapshot();
     let (stdout, stderr) = run_expecting(0, &["disk", "check", "--config", &path_of("w/us-1/node.toml")]);
     assert!(stdout.ends_with("all data is intact; the node can start with this disk\n"), "{stdout}");
     assert_eq!(stderr, "");
@@ -119,7 +119,7 @@ fn inspects_disk_without_modifying_it() {
     let (frame_byte_offset, seq) = (frame["at"].as_u64().unwrap(), &frame["seq"]);
     let page = run_expecting(0, &["disk", "inspect", "--data", &node, "--file", "1"]).0;
     assert!(page.contains(&format!("{shard} frame {seq}, ")), "{page}");
-    assert!(initial_snapshot == snapshot(), "inspection changes nothing");
+    assert!(initial_snapshot == take_snapshot(), "inspection changes nothing");
 
     for (args, expected) in [
         (["--data", &path_of("nowhere")], "nowhere does not exist"),
@@ -154,13 +154,13 @@ fn inspects_disk_without_modifying_it() {
     run_expecting(0, &["disk", "check", "--data", &node]);
 
     // Flip a bit in the payload of an applied frame.
-    let change = |file: &str, path_of: u64, change: &dyn Fn(u8) -> u8| {
+    let modify_byte = |file: &str, path_of: u64, modify_byte: &dyn Fn(u8) -> u8| {
         let file = std::fs::File::options().read(true).write(true).open(Path::new(&node).join(file)).unwrap();
         let mut byte = [0];
         file.read_exact_at(&mut byte, path_of).unwrap();
-        file.write_all_at(&[change(byte[0])], path_of).unwrap();
+        file.write_all_at(&[modify_byte(byte[0])], path_of).unwrap();
     };
-    change(&format!("volume/volume-{file:016x}.rounds"), frame_byte_offset + 100, &|byte| byte ^ 1);
+    modify_byte(&format!("volume/volume-{file:016x}.rounds"), frame_byte_offset + 100, &|byte| byte ^ 1);
     let report = run_json(&["disk", "check", "--data", &node, "--json"], 1);
     assert_eq!((&report["starts"], &report["verdict"]), (&true.into(), &"problem".into()), "{report}");
     let page = run_expecting(1, &["disk", "check", "--data", &node]).0;
@@ -173,19 +173,19 @@ fn inspects_disk_without_modifying_it() {
 
     // Corrupt the `catalog/anchor` file, without which the node cannot start, and then both copies of the header in
     // `volume.meta`.
-    change("catalog/anchor", 30, &|byte| !byte);
+    modify_byte("catalog/anchor", 30, &|byte| !byte);
     let report = run_json(&["disk", "check", "--data", &node, "--json"], 1);
     assert_eq!(report["starts"], false, "{report}");
     assert!(
         run_expecting(0, &["disk", "inspect", "--data", &node]).0.contains("catalog: "),
         "the rest is shown"
     );
-    change("volume/volume.meta", 30, &|byte| !byte);
+    modify_byte("volume/volume.meta", 30, &|byte| !byte);
     assert!(
         run_expecting(0, &["disk", "inspect", "--data", &node]).0.contains("node 1, "),
         "it is there twice"
     );
-    change("volume/volume.meta", 4096 + 30, &|byte| !byte);
+    modify_byte("volume/volume.meta", 4096 + 30, &|byte| !byte);
     let stderr = run_expecting(1, &["disk", "check", "--data", &node]).1;
     assert!(stderr.contains("volume.meta is damaged"), "{stderr}");
 }

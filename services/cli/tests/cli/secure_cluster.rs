@@ -131,11 +131,11 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     // Missing TLS settings or credentials are reported immediately.
     let endpoint = endpoint(&cluster);
     let plaintext_endpoint = endpoint.replace("https", "http");
-    let ca = format!("--tls-ca {}", dir.join("pki/ca.crt").display());
+    let ca_args = format!("--tls-ca {}", dir.join("pki/ca.crt").display());
     for (line, expected) in [
         (format!("stream list --endpoint {plaintext_endpoint}"), "plaintext; use https://"),
         (format!("stream list --endpoint {endpoint}"), "--tls-ca"),
-        (format!("stream list --endpoint {endpoint} {ca}"), "UNAUTHENTICATED"),
+        (format!("stream list --endpoint {endpoint} {ca_args}"), "UNAUTHENTICATED"),
     ] {
         let start = Instant::now();
         let output = user.run_err(&line);
@@ -151,7 +151,7 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     assert!(typo_error.contains("(did you mean service:billing?)"), "{typo_error}");
     user.run_ok("pki issue service billing --dir data/pki");
     let identity_args = "--tls-cert data/pki/service-billing.crt --tls-key data/pki/service-billing.key";
-    user.run_ok(&format!("context add billing --endpoint {endpoint} {ca} {identity_args}"));
+    user.run_ok(&format!("context add billing --endpoint {endpoint} {ca_args} {identity_args}"));
     assert!(user.run_ok("auth whoami").starts_with("service:billing\n"));
     user.publish(r#"{"order":2}"#, "publish orders --file -");
     assert!(user.run_err("consume orders --until-caught-up").contains("PERMISSION_DENIED"));
@@ -159,10 +159,11 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
         user.run_ok(&with_cluster("auth whoami")).starts_with("user:owner\n"),
         "an option goes before the context"
     );
-    let unauthenticated = user.run_err(&format!("stream list --endpoint {endpoint} {ca}"));
+    let unauthenticated_error = user.run_err(&format!("stream list --endpoint {endpoint} {ca_args}"));
     assert!(
-        unauthenticated.contains("UNAUTHENTICATED") && unauthenticated.contains("--context billing"),
-        "{unauthenticated}"
+        unauthenticated_error.contains("UNAUTHENTICATED")
+            && unauthenticated_error.contains("--context billing"),
+        "{unauthenticated_error}"
     );
 
     // A principal with grants in only one tenant need not pass `--tenant`.
@@ -192,14 +193,14 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
 fn unpack_bundle(user: &TestUser, bundle: &str) -> Vec<(String, String)> {
     let target_dir = user.0.path().join(bundle).with_extension("d");
     std::fs::create_dir(&target_dir).unwrap();
-    let tar = Command::new("tar")
+    let tar_result = Command::new("tar")
         .arg("-xzf")
         .arg(user.0.path().join(bundle))
         .arg("-C")
         .arg(&target_dir)
         .output()
         .unwrap();
-    assert!(tar.status.success() && tar.stderr.is_empty(), "{tar:?}");
+    assert!(tar_result.status.success() && tar_result.stderr.is_empty(), "{tar_result:?}");
     let (mut dirs, mut files) = (vec![target_dir.clone()], Vec::new());
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {

@@ -35,13 +35,13 @@ struct DevCluster {
 }
 
 impl DevCluster {
-    fn start(dir: &Path, extra: &[&str]) -> Self {
+    fn start(dir: &Path, extra_args: &[&str]) -> Self {
         let log = std::fs::File::create(dir.with_extension("out")).unwrap();
         let data = dir.to_str().unwrap();
         let args = ["dev", "--regions", "us", "--data", data, "--processes"];
         let process = Command::new(MERIDIAN_BINARY)
             .args(args)
-            .args(extra)
+            .args(extra_args)
             // Stdin closes when the test process exits for any reason.
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
@@ -85,14 +85,14 @@ impl Drop for DevCluster {
 
 fn send_signal(name: &str, pid: u32) {
     // Use the shell builtin, because not every machine has a `kill` binary.
-    let kill = ["-c", "kill -\"$0\" \"$1\"", name, &pid.to_string()];
-    assert!(Command::new("sh").args(kill).status().unwrap().success());
+    let kill_args = ["-c", "kill -\"$0\" \"$1\"", name, &pid.to_string()];
+    assert!(Command::new("sh").args(kill_args).status().unwrap().success());
 }
 
 /// Whether a process is running. A zombie does not count.
 fn is_running(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(") ").next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with('Z'))
+    let proc_stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    proc_stat.rsplit(") ").next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with('Z'))
 }
 
 #[test]
@@ -121,12 +121,12 @@ fn startup_errors_name_their_cause() {
     assert!(error.contains(&format!("port {port} (client listener of us-1) is in use")), "{error}");
     drop(port_holder);
 
-    for (extra, key) in [
+    for (extra_args, key) in [
         ("[limits]\npublish_in_flight = \"1MiB\"", "unknown field `publish_in_flight`"),
         ("[tls]\nclient_cert = \"x.pem\"", "tls.client_key: is missing"),
         ("[log]\nlevel = \"a=b=c\"", "log.level"),
     ] {
-        std::fs::write(&config, format!("{text}\n{extra}\n")).unwrap();
+        std::fs::write(&config, format!("{text}\n{extra_args}\n")).unwrap();
         let error = run_rejected(&["serve", "--config", &file]);
         assert!(error.contains(&file) && error.contains(key), "{error}");
     }
@@ -160,8 +160,8 @@ fn killed_node_restarts_manually_or_with_respawn() {
         .spawn()
         .unwrap();
     let cluster = data_dir.join("cluster.json");
-    let list = ["stream", "list", "--timeout", "30s", "--cluster", cluster.to_str().unwrap()];
-    assert!(run_meridian(&list).status.success(), "same ports, same data");
+    let list_args = ["stream", "list", "--timeout", "30s", "--cluster", cluster.to_str().unwrap()];
+    assert!(run_meridian(&list_args).status.success(), "same ports, same data");
     // `meridian dev` stops only the nodes that it started.
     dev.stop();
     assert_eq!(manual_node.try_wait().unwrap(), None);

@@ -63,13 +63,13 @@ fn normalise(line: &str) -> String {
         let next_word = words.get(index + 1).copied().unwrap_or_default();
         let is_number = word.starts_with(|first: char| first.is_ascii_digit());
         let is_digest = word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let is_measured = is_number && (is_time_unit(next_word) || next_word == "per");
+        let is_measurement = is_number && (is_time_unit(next_word) || next_word == "per");
         let is_id = is_number && (previous_word == "(id" || next_word.starts_with('/'));
         masked_words.push(match word.rsplit_once("/data/") {
             Some((_, file)) => file,
             None if word.starts_with("http://")
                 || is_digest
-                || is_measured
+                || is_measurement
                 || is_id
                 || is_time_unit(word) =>
             {
@@ -123,8 +123,8 @@ struct Process {
 
 impl Process {
     fn output(&self) -> (String, String) {
-        let read = |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap()).into_owned();
-        (read(&self.stdout), read(&self.stderr))
+        let read_lossy = |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap()).into_owned();
+        (read_lossy(&self.stdout), read_lossy(&self.stderr))
     }
 
     /// Waits until the process exits or `is_ready` accepts its stdout. Returns the exit code, if there is one.
@@ -228,7 +228,8 @@ impl Shell {
                 return;
             }
             std::thread::sleep(POLL_INTERVAL);
-            // Leaves time for one more attempt, so that a stale sample is reported as a mismatch and not as a timeout.
+            // Retry only while there is time for one more attempt, so that outdated sample output is reported as a
+            // mismatch, not as a timeout.
             let may_retry = step.retry && Instant::now() + STEP_TIMEOUT / 2 < deadline;
             assert!(may_retry, "exit code {code:?}\n{}", describe_mismatch(step, &stdout, &stderr));
         }
@@ -267,10 +268,10 @@ fn the_readme_example_works_as_written() {
 fn samples_ignore_only_values_that_vary() {
     let steps =
         parse_steps("```console\n$ publish\npublished 1 event in 41.6 ms, 24 per second\n…\ndone\n```\n");
-    let accepts = |stdout: &str| output_matches(&steps[0], stdout, "");
-    assert!(accepts("published 1 event in 1.2 s, 0 per second\ndone\n"));
-    assert!(accepts("published 1 event in 1.2 s, 0 per second\nmore\nlines\ndone\n"));
-    assert!(!accepts("published 2 event in 1.2 s, 0 per second\ndone\n"));
-    assert!(!accepts("published 1 event in 1.2 s, 0 per second\ndone\nextra\n"));
-    assert!(!accepts("done\n"));
+    let matches_sample = |stdout: &str| output_matches(&steps[0], stdout, "");
+    assert!(matches_sample("published 1 event in 1.2 s, 0 per second\ndone\n"));
+    assert!(matches_sample("published 1 event in 1.2 s, 0 per second\nmore\nlines\ndone\n"));
+    assert!(!matches_sample("published 2 event in 1.2 s, 0 per second\ndone\n"));
+    assert!(!matches_sample("published 1 event in 1.2 s, 0 per second\ndone\nextra\n"));
+    assert!(!matches_sample("done\n"));
 }

@@ -28,8 +28,9 @@ fn measure(label: &str, grants: &Grants, principals: &[PrincipalName], resources
         allowed_count +=
             usize::from(black_box(grants.decide(principal, Permission::Publish, resource)).is_ok());
     }
-    let per_decision = start.elapsed() / u32::try_from(DECISION_COUNT).expect("DECISION_COUNT fits in u32");
-    println!("{label}: {per_decision:?} a decision, {allowed_count} of {DECISION_COUNT} allowed");
+    let time_per_decision =
+        start.elapsed() / u32::try_from(DECISION_COUNT).expect("DECISION_COUNT fits in u32");
+    println!("{label}: {time_per_decision:?} a decision, {allowed_count} of {DECISION_COUNT} allowed");
 }
 
 fn main() {
@@ -42,9 +43,9 @@ fn main() {
         grants.insert(&Grant { principal, resource, role: Role::Publisher });
     }
     measure("10 grants an account", &grants, &principals, &resources);
-    let mut single_account = Grants::default();
+    let mut single_account_grants = Grants::default();
     for grant in grants.iter_after(None) {
-        single_account.insert(&Grant { principal: principals[0].clone(), ..grant });
+        single_account_grants.insert(&Grant { principal: principals[0].clone(), ..grant });
     }
-    measure("all grants on one account", &single_account, &principals[..1], &resources);
+    measure("all grants on one account", &single_account_grants, &principals[..1], &resources);
 }

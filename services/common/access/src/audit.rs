@@ -10,7 +10,7 @@ pub const AUDIT_STREAM: &str = "audit";
 pub const USAGE_STREAM: &str = "usage";
 
 /// How far an API call had progressed when its audit event was written. Each event repeats the data of earlier stages,
-/// so that it can be read alone.
+/// so that every event is self-contained.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AuditStage {
@@ -104,22 +104,22 @@ mod tests {
     /// Applications parse these events, so removing or changing a field breaks them.
     #[test]
     fn json_format_is_stable() {
-        let text = |text: &str| Some(text.to_owned());
+        let some_string = |some_string: &str| Some(some_string.to_owned());
         let event = AuditEvent {
             id: "7f".into(),
             stage: AuditStage::Completed,
             time_ms: 5,
-            principal: text("user:ada@example.com"),
-            api_key: text("efb1dc60cafe3809"),
-            from: text("10.0.0.7:51234"),
+            principal: some_string("user:ada@example.com"),
+            api_key: some_string("efb1dc60cafe3809"),
+            from: some_string("10.0.0.7:51234"),
             node: 3,
             region: "us".into(),
-            call: text("StreamService.CreateStream"),
-            on: text("default/orders"),
+            call: some_string("StreamService.CreateStream"),
+            on: some_string("default/orders"),
             details: json!({"partitions": 4}),
-            outcome: text("CATALOG_REFUSED"),
-            message: text("no"),
-            request_id: text("r"),
+            outcome: some_string("CATALOG_REFUSED"),
+            message: some_string("no"),
+            request_id: some_string("r"),
             count: 2,
         };
         let full_json = json!({

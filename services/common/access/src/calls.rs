@@ -15,9 +15,9 @@ pub enum Scope {
     Group,
     /// The resource of the grant that the request names.
     Grant,
-    /// Each row of the response. Rows that the caller may not see are omitted.
+    /// The permission is checked for each item in the response. Items that the caller may not see are omitted.
     Rows,
-    /// The cluster, except that an organisation's owners need no permission for that organisation's data.
+    /// The permission is checked on the cluster, but an organisation's owners need none for that organisation's data.
     Owned,
     /// Like `Owned`, except that permission to view a tenant is also enough to read that tenant's data.
     Used,
@@ -107,8 +107,8 @@ mod tests {
         assert!(unserved_paths.is_empty(), "nobody serves these: {unserved_paths:?}");
     }
 
-    /// Fails until each new RPC is either audited or given a read-only verb. Group heartbeats and commits count as
-    /// reads.
+    /// Every RPC must either be audited or have a name that starts with a read-only verb. Group heartbeats and commits
+    /// count as reads.
     #[test]
     fn audits_all_calls_except_queries_and_data_path() {
         const UNAUDITED_VERBS: [&str; 14] = [
@@ -130,7 +130,7 @@ mod tests {
         for call in CALLS {
             let name = call.display_name();
             let method = name.split_once('.').expect("the name has the form Service.Method").1;
-            // `Settle` changes only leases, not settings.
+            // The work queue RPC `Settle` is not audited, because it changes only leases.
             let is_unaudited =
                 method == "Settle" || UNAUDITED_VERBS.iter().any(|verb| method.starts_with(verb));
             assert_eq!(

@@ -123,8 +123,8 @@ impl AccessDenied {
 
 /// Returns the permission that an action actually requires on `resource`, or `None` if it is forbidden to everyone.
 fn required_permission(permission: Permission, resource: &Resource) -> Option<Permission> {
-    let is_system = resource.tenant().is_some_and(TenantName::is_system);
-    if is_system { permission.for_system_tenant() } else { Some(permission) }
+    let is_system_tenant = resource.tenant().is_some_and(TenantName::is_system);
+    if is_system_tenant { permission.for_system_tenant() } else { Some(permission) }
 }
 
 /// Whether the resource is the stream `system/usage` or one of its groups.
@@ -420,9 +420,9 @@ mod tests {
         grant
     }
 
-    fn grants(texts: &[&str]) -> Grants {
+    fn grants(grant_texts: &[&str]) -> Grants {
         let mut grants = Grants::default();
-        assert!(texts.iter().all(|text| grants.insert(&grant(text))));
+        assert!(grant_texts.iter().all(|text| grants.insert(&grant(text))));
         grants
     }
 
@@ -528,8 +528,8 @@ mod tests {
             (Audit, "system/audit@siem", "service:billing auditor system/audit"),
             (Consume, "system/audit@siem", "service:billing auditor system/audit"),
         ] {
-            let proposed = suggested_grant("service:billing", permission, resource);
-            assert_eq!((proposed.to_string().as_str(), proposed.check()), (expected_grant, Ok(())));
+            let suggestion = suggested_grant("service:billing", permission, resource);
+            assert_eq!((suggestion.to_string().as_str(), suggestion.check()), (expected_grant, Ok(())));
         }
     }
 
@@ -635,7 +635,7 @@ mod tests {
 
     #[test]
     fn lists_grants_in_order_and_removes_cleanly() {
-        let texts = [
+        let grant_texts = [
             "service:a owner cluster",
             "service:a viewer x/*",
             "service:a viewer x/s",
@@ -645,9 +645,9 @@ mod tests {
             "service:a consumer x/s@g",
             "service:b viewer x/*",
         ];
-        let mut index = grants(&texts);
+        let mut index = grants(&grant_texts);
         let listed_grants: Vec<Grant> = index.iter_after(None).collect();
-        assert_eq!(listed_grants.len(), texts.len());
+        assert_eq!(listed_grants.len(), grant_texts.len());
         assert!(listed_grants.is_sorted());
         for (position, grant) in listed_grants.iter().enumerate() {
             assert!(
@@ -685,9 +685,9 @@ mod tests {
             for _ in 0..8 {
                 let stream = name(7);
                 for permission in Permission::ALL {
-                    let matching =
+                    let matching_prefixes =
                         prefixes.iter().enumerate().filter(|(_, prefix)| stream.starts_with(*prefix));
-                    let expected = matching
+                    let expected = matching_prefixes
                         .map(|(position, _)| Role::ALL[position % 4])
                         .any(|role| role.allows(*permission));
                     assert_eq!(

@@ -57,8 +57,8 @@ impl PrincipalName {
     }
 
     pub fn kind(&self) -> PrincipalKind {
-        let entry = KIND_PREFIXES.iter().find(|(prefix, _)| self.0.starts_with(prefix));
-        entry.map_or(PrincipalKind::User, |(_, kind)| *kind)
+        let prefix_entry = KIND_PREFIXES.iter().find(|(prefix, _)| self.0.starts_with(prefix));
+        prefix_entry.map_or(PrincipalKind::User, |(_, kind)| *kind)
     }
 }
 

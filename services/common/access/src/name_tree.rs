@@ -6,7 +6,7 @@ use std::sync::Arc;
 /// Maps names to values. A default value counts as absent, so that equal contents give equal trees.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NameTree<V> {
-    /// The value of the name that leads to this node.
+    /// The value stored for the name that the branch labels spell from the root to this node.
     value: V,
     /// The child branches, sorted by the first byte of their label. No two labels share a first byte.
     branches: Vec<Branch<V>>,
@@ -82,7 +82,7 @@ impl<V> NameTree<V> {
 
     fn collect_first_segments(&self, name: &mut Vec<u8>, segments: &mut Vec<String>) {
         for branch in &self.branches {
-            let length = name.len();
+            let parent_name_len = name.len();
             match branch.label.iter().position(|byte| *byte == b'/') {
                 Some(end) => {
                     name.extend_from_slice(&branch.label[..end]);
@@ -93,7 +93,7 @@ impl<V> NameTree<V> {
                     branch.child.collect_first_segments(name, segments);
                 }
             }
-            name.truncate(length);
+            name.truncate(parent_name_len);
         }
     }
 
@@ -119,21 +119,22 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
     /// Changes the value of a name.
     pub fn update(&mut self, name: &[u8], change: impl FnOnce(&mut V)) {
         let Some(first_byte) = name.first() else { return change(&mut self.value) };
-        let index = match self.find_branch(*first_byte) {
-            Ok(index) => index,
-            Err(index) => {
-                self.branches.insert(index, Branch::new(name, Arc::default()));
-                index
+        let branch_index = match self.find_branch(*first_byte) {
+            Ok(branch_index) => branch_index,
+            Err(branch_index) => {
+                self.branches.insert(branch_index, Branch::new(name, Arc::default()));
+                branch_index
             }
         };
-        let branch = &mut self.branches[index];
+        let branch = &mut self.branches[branch_index];
         let common_prefix_len =
             branch.label.iter().zip(name).take_while(|(left, right)| left == right).count();
         if common_prefix_len < branch.label.len() {
             // Split the branch at the end of the common prefix.
-            let (upper, lower) = branch.label.split_at(common_prefix_len);
-            let lower = Branch::new(lower, branch.child.clone());
-            *branch = Branch::new(upper, Arc::new(Self { value: V::default(), branches: vec![lower] }));
+            let (shared_label, remainder) = branch.label.split_at(common_prefix_len);
+            let remainder = Branch::new(remainder, branch.child.clone());
+            *branch =
+                Branch::new(shared_label, Arc::new(Self { value: V::default(), branches: vec![remainder] }));
         }
         let child = Arc::make_mut(&mut branch.child);
         child.update(&name[common_prefix_len..], change);
@@ -141,7 +142,7 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
             return;
         }
         match child.branches.as_slice() {
-            [] => drop(self.branches.remove(index)),
+            [] => drop(self.branches.remove(branch_index)),
             [only_branch] => {
                 *branch =
                     Branch::new([&*branch.label, &*only_branch.label].concat(), only_branch.child.clone());
@@ -193,30 +194,35 @@ mod tests {
                 tree.update(name.as_bytes(), |old| *old = value);
                 model.insert(name.clone(), value);
                 model.retain(|_, value| *value > 0);
-                let expected = model.iter().map(|(name, value)| (name.clone(), value));
-                assert_eq!(tree.entries(), expected.collect::<Vec<_>>());
+                let expected_entries = model.iter().map(|(name, value)| (name.clone(), value));
+                assert_eq!(tree.entries(), expected_entries.collect::<Vec<_>>());
                 assert_eq!(
                     previous_tree == tree,
                     previous_tree.entries() == tree.entries(),
                     "one form for one content"
                 );
-                let mut visited = Vec::new();
-                tree.visit_prefixes(name.as_bytes(), |value, is_exact| visited.push((*value, is_exact)));
-                visited.retain(|(value, _)| *value > 0);
-                let expected = model.iter().filter(|(other_name, _)| name.starts_with(other_name.as_str()));
+                let mut visited_prefixes = Vec::new();
+                tree.visit_prefixes(name.as_bytes(), |value, is_exact| {
+                    visited_prefixes.push((*value, is_exact))
+                });
+                visited_prefixes.retain(|(value, _)| *value > 0);
+                let expected_entries =
+                    model.iter().filter(|(other_name, _)| name.starts_with(other_name.as_str()));
                 assert_eq!(
-                    visited,
-                    expected.map(|(other_name, value)| (*value, *other_name == name)).collect::<Vec<_>>()
+                    visited_prefixes,
+                    expected_entries
+                        .map(|(other_name, value)| (*value, *other_name == name))
+                        .collect::<Vec<_>>()
                 );
                 assert_eq!(tree.get(name.as_bytes()).copied().unwrap_or(0), value);
                 let has_match =
                     name.is_empty() || model.keys().any(|other_name| other_name.starts_with(&name));
                 assert_eq!(tree.has_prefix(name.as_bytes()), has_match, "{name:?} in {model:?}");
-                let has_two =
+                let has_match_with_value_2 =
                     model.iter().any(|(other_name, value)| other_name.starts_with(&name) && *value == 2);
                 assert_eq!(
                     tree.any_with_prefix(name.as_bytes(), &|value: &u64| *value == 2),
-                    has_two,
+                    has_match_with_value_2,
                     "{name:?} in {model:?}"
                 );
             }

@@ -25,12 +25,12 @@ pub enum ScramHash {
 }
 
 impl ScramHash {
-    fn hmac(self, key: &[u8], text: &[u8]) -> Vec<u8> {
+    fn hmac(self, key: &[u8], message: &[u8]) -> Vec<u8> {
         let algorithm = match self {
             Self::Sha256 => hmac::HMAC_SHA256,
             Self::Sha512 => hmac::HMAC_SHA512,
         };
-        hmac::sign(&hmac::Key::new(algorithm, key), text).as_ref().to_vec()
+        hmac::sign(&hmac::Key::new(algorithm, key), message).as_ref().to_vec()
     }
 
     fn digest_algorithm(self) -> &'static digest::Algorithm {
@@ -76,7 +76,7 @@ impl Salt {
 
 /// A client's proof that it knows a password.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Proof {
+pub struct ScramProof {
     /// The principal that the client claims to be.
     pub principal: PrincipalName,
     /// The hash function of the chosen mechanism.
@@ -87,7 +87,7 @@ pub struct Proof {
     pub client_proof: Vec<u8>,
 }
 
-impl Proof {
+impl ScramProof {
     /// Computes a proof as a client does.
     pub fn new(
         principal: PrincipalName,
@@ -109,14 +109,14 @@ pub struct Signature(pub Vec<u8>);
 
 /// The stored form of a password for one mechanism.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Verifier {
+pub struct ScramVerifier {
     /// The hash of the client key, used to verify a client's proof (StoredKey in RFC 5802).
     pub stored_key: Vec<u8>,
     /// The key with which the server signs its response (ServerKey in RFC 5802).
     pub server_key: Vec<u8>,
 }
 
-impl Verifier {
+impl ScramVerifier {
     fn new(hash: ScramHash, password: &str, salt: Salt) -> Self {
         let (client_key, server_key) = hash.derive_keys(password, salt);
         Self { stored_key: hash.hash_bytes(&client_key), server_key }
@@ -127,9 +127,9 @@ impl Verifier {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Verifiers {
     /// The verifier for SCRAM-SHA-256.
-    pub sha256: Verifier,
+    pub sha256: ScramVerifier,
     /// The verifier for SCRAM-SHA-512.
-    pub sha512: Verifier,
+    pub sha512: ScramVerifier,
 }
 
 /// Omits the key material from debug output.
@@ -142,15 +142,15 @@ impl fmt::Debug for Verifiers {
 impl Verifiers {
     /// Computes the verifiers of a password. This takes a few milliseconds.
     pub fn new(password: &str, salt: Salt) -> Self {
-        let verifier_for = |hash| Verifier::new(hash, password, salt);
-        Self { sha256: verifier_for(ScramHash::Sha256), sha512: verifier_for(ScramHash::Sha512) }
+        let derive_verifier = |hash| ScramVerifier::new(hash, password, salt);
+        Self { sha256: derive_verifier(ScramHash::Sha256), sha512: derive_verifier(ScramHash::Sha512) }
     }
 
     /// Verifies a proof and returns the server signature. Returns `None` if the proof is for another password or
     /// exchange.
-    pub fn verify_proof(&self, proof: &Proof) -> Option<Signature> {
+    pub fn verify_proof(&self, proof: &ScramProof) -> Option<Signature> {
         let (hash, auth_message) = (proof.hash, proof.auth_message.as_bytes());
-        let Verifier { stored_key, server_key } = match hash {
+        let ScramVerifier { stored_key, server_key } = match hash {
             ScramHash::Sha256 => &self.sha256,
             ScramHash::Sha512 => &self.sha512,
         };
@@ -183,8 +183,8 @@ mod tests {
         for (hash, other_hash) in
             [(ScramHash::Sha256, ScramHash::Sha512), (ScramHash::Sha512, ScramHash::Sha256)]
         {
-            let proof_for = |key: &ApiKey| {
-                Proof::new(
+            let compute_proof = |key: &ApiKey| {
+                ScramProof::new(
                     billing_principal(),
                     hash,
                     "message".into(),
@@ -192,14 +192,14 @@ mod tests {
                     Salt::for_principal(&billing_principal()),
                 )
             };
-            let proof = proof_for(&key);
+            let proof = compute_proof(&key);
             assert!(verifiers.verify_proof(&proof).is_some());
             for wrong_proof in [
-                proof_for(&other_key),
-                Proof { hash: other_hash, ..proof.clone() },
-                Proof { auth_message: "other message".into(), ..proof.clone() },
-                Proof { client_proof: Vec::new(), ..proof.clone() },
-                Proof { client_proof: [&proof.client_proof[..], &[0]].concat(), ..proof.clone() },
+                compute_proof(&other_key),
+                ScramProof { hash: other_hash, ..proof.clone() },
+                ScramProof { auth_message: "other message".into(), ..proof.clone() },
+                ScramProof { client_proof: Vec::new(), ..proof.clone() },
+                ScramProof { client_proof: [&proof.client_proof[..], &[0]].concat(), ..proof.clone() },
             ] {
                 assert_eq!(verifiers.verify_proof(&wrong_proof), None);
             }
@@ -215,10 +215,10 @@ mod tests {
             Salt::for_principal(&"user:billing".parse().unwrap())
         );
         let verifiers = ApiKey::new(KeyId(1), [7; 32]).verifiers(&billing_principal());
-        let key_prefixes =
-            |verifier: &Verifier| [hex(&verifier.stored_key[..8]), hex(&verifier.server_key[..8])];
-        assert_eq!(key_prefixes(&verifiers.sha256), ["9939b4adf2605c08", "247aab603287df22"]);
-        assert_eq!(key_prefixes(&verifiers.sha512), ["63cbd813f0a7a5eb", "6a86ccedd08a87ab"]);
+        let format_key_prefixes =
+            |verifier: &ScramVerifier| [hex(&verifier.stored_key[..8]), hex(&verifier.server_key[..8])];
+        assert_eq!(format_key_prefixes(&verifiers.sha256), ["9939b4adf2605c08", "247aab603287df22"]);
+        assert_eq!(format_key_prefixes(&verifiers.sha512), ["63cbd813f0a7a5eb", "6a86ccedd08a87ab"]);
         assert_eq!(format!("{verifiers:?}"), "Verifiers { .. }");
     }
 }

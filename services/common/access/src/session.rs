@@ -117,7 +117,7 @@ mod tests {
         }
     }
 
-    fn token(number: u64) -> SessionToken {
+    fn numbered_token(number: u64) -> SessionToken {
         let mut random_bytes = [0; 32];
         random_bytes[..8].copy_from_slice(&number.to_le_bytes());
         SessionToken::new(random_bytes)
@@ -140,38 +140,41 @@ mod tests {
         let now = Timestamp(1_000);
         let twelve_hours_ms = 12 * 3600 * 1000;
         assert_eq!(
-            sessions.create(&token(1), &stored_key(1, None), now).expires_at,
+            sessions.create(&numbered_token(1), &stored_key(1, None), now).expires_at,
             Timestamp(1_000 + twelve_hours_ms)
         );
-        assert_eq!(sessions.create(&token(2), &stored_key(2, Some(5_000)), now).expires_at, Timestamp(5_000));
-        let session_key_id = |sessions: &Sessions, number, now| {
-            sessions.get(&token(number), Timestamp(now)).map(|session| session.key_id)
+        assert_eq!(
+            sessions.create(&numbered_token(2), &stored_key(2, Some(5_000)), now).expires_at,
+            Timestamp(5_000)
+        );
+        let lookup_key_id = |sessions: &Sessions, number, now| {
+            sessions.get(&numbered_token(number), Timestamp(now)).map(|session| session.key_id)
         };
         assert_eq!(
-            (session_key_id(&sessions, 1, 5_000), session_key_id(&sessions, 2, 4_999)),
+            (lookup_key_id(&sessions, 1, 5_000), lookup_key_id(&sessions, 2, 4_999)),
             (Some(KeyId(1)), Some(KeyId(2)))
         );
-        assert_eq!((session_key_id(&sessions, 2, 5_000), session_key_id(&sessions, 3, 1)), (None, None));
-        assert_eq!(session_key_id(&sessions, 1, 1_000 + twelve_hours_ms), None);
-        sessions.remove(&token(1));
-        assert_eq!(session_key_id(&sessions, 1, 1_000), None);
+        assert_eq!((lookup_key_id(&sessions, 2, 5_000), lookup_key_id(&sessions, 3, 1)), (None, None));
+        assert_eq!(lookup_key_id(&sessions, 1, 1_000 + twelve_hours_ms), None);
+        sessions.remove(&numbered_token(1));
+        assert_eq!(lookup_key_id(&sessions, 1, 1_000), None);
     }
 
     #[test]
     fn repeated_logins_are_bounded_and_evict_only_own_sessions() {
         let mut sessions = Sessions::default();
-        sessions.create(&token(0), &stored_key(1, None), Timestamp(1));
+        sessions.create(&numbered_token(0), &stored_key(1, None), Timestamp(1));
         for number in 1..3 * MAX_SESSIONS as u64 {
-            sessions.create(&token(number), &stored_key(2, None), Timestamp(1 + number));
+            sessions.create(&numbered_token(number), &stored_key(2, None), Timestamp(1 + number));
         }
         let now = Timestamp(5_000);
-        assert_eq!((sessions.0.len(), sessions.get(&token(0), now).is_some()), (MAX_SESSIONS, true));
+        assert_eq!((sessions.0.len(), sessions.get(&numbered_token(0), now).is_some()), (MAX_SESSIONS, true));
         assert!(
-            sessions.get(&token(3 * MAX_SESSIONS as u64 - 1), now).is_some()
-                && sessions.get(&token(1), now).is_none()
+            sessions.get(&numbered_token(3 * MAX_SESSIONS as u64 - 1), now).is_some()
+                && sessions.get(&numbered_token(1), now).is_none()
         );
         // A login with an API key that has no sessions yet evicts the node's oldest session.
-        sessions.create(&token(9_999), &stored_key(3, None), now);
-        assert_eq!((sessions.0.len(), sessions.get(&token(0), now)), (MAX_SESSIONS, None));
+        sessions.create(&numbered_token(9_999), &stored_key(3, None), now);
+        assert_eq!((sessions.0.len(), sessions.get(&numbered_token(0), now)), (MAX_SESSIONS, None));
     }
 }

@@ -17,21 +17,21 @@ control (RBAC) guide in [Security](../operate/security.md).
 
 ";
 
-fn markdown_row(cells: impl IntoIterator<Item = String>) -> String {
-    format!("| {} |\n", cells.into_iter().collect::<Vec<_>>().join(" | "))
+fn markdown_row(permission_cells: impl IntoIterator<Item = String>) -> String {
+    format!("| {} |\n", permission_cells.into_iter().collect::<Vec<_>>().join(" | "))
 }
 
 fn roles_table() -> String {
-    let columns = Permission::ALL.iter().map(|permission| format!("`{permission}`"));
-    let mut text = markdown_row(["role".to_owned()].into_iter().chain(columns));
-    text += &markdown_row(vec!["---".to_owned(); Permission::ALL.len() + 1]);
+    let permission_columns = Permission::ALL.iter().map(|permission| format!("`{permission}`"));
+    let mut table_markdown = markdown_row(["role".to_owned()].into_iter().chain(permission_columns));
+    table_markdown += &markdown_row(vec!["---".to_owned(); Permission::ALL.len() + 1]);
     for role in Role::ALL {
-        let cells = Permission::ALL
+        let permission_cells = Permission::ALL
             .iter()
             .map(|permission| if role.allows(*permission) { "yes" } else { "" }.to_owned());
-        text += &markdown_row([format!("`{role}`")].into_iter().chain(cells));
+        table_markdown += &markdown_row([format!("`{role}`")].into_iter().chain(permission_cells));
     }
-    text
+    table_markdown
 }
 
 fn calls_table() -> String {
@@ -56,12 +56,12 @@ fn calls_table() -> String {
                 },
             ),
         };
-        let audited = if call.is_change { "yes" } else { "" };
+        let audited_cell = if call.is_change { "yes" } else { "" };
         text += &markdown_row([
             format!("`{}`", call.display_name()),
             permission,
             resource.to_owned(),
-            audited.to_owned(),
+            audited_cell.to_owned(),
         ]);
     }
     text
@@ -71,12 +71,12 @@ fn calls_table() -> String {
 fn permissions_page_is_up_to_date() {
     // Use a relative path: Cargo runs tests in the crate's directory, but they may have been compiled in another
     // checkout.
-    let file = "../../../docs/reference/permissions.md";
+    let page_path = "../../../docs/reference/permissions.md";
     let generated_page = format!("{PREAMBLE}## Roles\n\n{}\n## Calls\n\n{}", roles_table(), calls_table());
     if std::env::var("MERIDIAN_BLESS").is_ok_and(|bless| bless == "1") {
-        std::fs::write(file, &generated_page).expect("the page can be written");
+        std::fs::write(page_path, &generated_page).expect("the page can be written");
     }
-    let page_on_disk = std::fs::read_to_string(file).unwrap_or_default();
+    let page_on_disk = std::fs::read_to_string(page_path).unwrap_or_default();
     assert!(
         page_on_disk == generated_page,
         "docs/reference/permissions.md is out of date; regenerate it with the command at its top"

@@ -74,8 +74,8 @@ fn time_per_batch(batch_count: u32, work: impl Fn() -> u32) -> Duration {
 }
 
 /// Returns the shortest time, because longer ones were disturbed by other processes.
-fn fastest(times: Vec<Duration>) -> Duration {
-    times.into_iter().min().unwrap_or_default()
+fn fastest_time(times_per_variant: Vec<Duration>) -> Duration {
+    times_per_variant.into_iter().min().unwrap_or_default()
 }
 
 fn main() {
@@ -87,15 +87,16 @@ fn main() {
             sampled(&batch, &Limits::DEFAULT, 128, |_, _| true)
                 .map_or(0, |sampled_events| sampled_events.len() as u32)
         };
-        let mut times = [const { Vec::new() }; 4];
+        let mut times_per_variant = [const { Vec::new() }; 4];
         for _ in 0..BENCHMARK_ROUNDS {
-            times[0].push(time_per_batch(batch_count, || validate_only(black_box(&batch))));
-            times[1]
+            times_per_variant[0].push(time_per_batch(batch_count, || validate_only(black_box(&batch))));
+            times_per_variant[1]
                 .push(time_per_batch(batch_count, || publish(black_box(&batch), black_box(&tracing_off))));
-            times[2].push(time_per_batch(batch_count, || publish(black_box(&batch), black_box(&tracing_on))));
-            times[3].push(time_per_batch(batch_count, find_sampled));
+            times_per_variant[2]
+                .push(time_per_batch(batch_count, || publish(black_box(&batch), black_box(&tracing_on))));
+            times_per_variant[3].push(time_per_batch(batch_count, find_sampled));
         }
-        let [baseline, tracing_off, tracing_on, find_sampled] = times.map(fastest);
+        let [baseline, tracing_off, tracing_on, find_sampled] = times_per_variant.map(fastest_time);
         let ratio_to_baseline = |time: Duration| time.as_secs_f64() / baseline.as_secs_f64();
         println!("a batch of {events} KiB, an event each: checked in {baseline:?}");
         println!(

@@ -23,15 +23,15 @@ pub fn check_arbitrary_bytes(data: &[u8]) {
     check_batch(data);
     if data.len() >= HEADER_BYTES {
         let mut repaired_batch = data.to_vec();
-        seal(&mut repaired_batch);
+        repair_header(&mut repaired_batch);
         check_batch(&repaired_batch);
     }
 }
 
 /// Corrects the length, magic and CRC. `batch` must be at least as long as a header.
-pub fn seal(batch: &mut [u8]) {
-    let length = (batch.len() - (BATCH_LENGTH + 4)) as i32;
-    batch[BATCH_LENGTH..BATCH_LENGTH + 4].copy_from_slice(&length.to_be_bytes());
+pub fn repair_header(batch: &mut [u8]) {
+    let batch_length = (batch.len() - (BATCH_LENGTH + 4)) as i32;
+    batch[BATCH_LENGTH..BATCH_LENGTH + 4].copy_from_slice(&batch_length.to_be_bytes());
     batch[MAGIC] = 2;
     let Ok(view) = BatchView::new(batch) else { panic!("length and magic are right") };
     let crc = view.computed_crc();
@@ -42,10 +42,10 @@ pub fn seal(batch: &mut [u8]) {
 /// and can be re-encoded.
 fn check_batch(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
-    let info = match (validate(data, &LIMITS), decode(bytes.clone(), &LIMITS)) {
-        (Ok(info), Ok(records)) => {
-            assert_eq!(records.info(), &info);
-            info
+    let batch_info = match (validate(data, &LIMITS), decode(bytes.clone(), &LIMITS)) {
+        (Ok(batch_info), Ok(records)) => {
+            assert_eq!(records.info(), &batch_info);
+            batch_info
         }
         (Err(error), Err(decode_error)) => {
             assert_eq!(error, decode_error);
@@ -54,20 +54,25 @@ fn check_batch(data: &[u8]) {
         }
         (validated, decoded) => panic!("validate and decode disagree: {validated:?}, {decoded:?}"),
     };
-    assert!(data.len() <= LIMITS.batch_bytes && info.uncompressed_bytes <= LIMITS.uncompressed_bytes);
+    assert!(data.len() <= LIMITS.batch_bytes && batch_info.uncompressed_bytes <= LIMITS.uncompressed_bytes);
     let Ok(view) = BatchView::new(data) else { panic!("validated, but not a batch") };
     let Offset(base) = view.base_offset();
-    let Ok(records) = decode(bytes, &LIMITS) else { panic!("internal error: a batch passed validation but could not be decoded; please report this as a bug") };
+    let Ok(records) = decode(bytes, &LIMITS) else {
+        panic!(
+            "internal error: a batch passed validation but could not be decoded; please report this as a bug"
+        )
+    };
     let records: Vec<_> = records.collect();
-    assert_eq!(records.len(), info.events as usize);
-    assert!(records.iter().map(|r| r.offset.0).eq(base..base + u64::from(info.events)));
+    assert_eq!(records.len(), batch_info.events as usize);
+    assert!(records.iter().map(|r| r.offset.0).eq(base..base + u64::from(batch_info.events)));
     assert!(records.iter().all(|r| r.event.bytes() <= LIMITS.event_bytes));
-    assert_eq!(records.iter().map(|r| r.event.timestamp).max(), Some(info.max_timestamp));
+    assert_eq!(records.iter().map(|r| r.event.timestamp).max(), Some(batch_info.max_timestamp));
     let events: Vec<_> = records.into_iter().map(|r| r.event).collect();
-    assert_round_trip(info.codec, info.producer, &events);
+    assert_round_trip(batch_info.codec, batch_info.producer, &events);
 }
 
-/// Encodes and decodes `events`. The limits are raised because different deltas can make the batch slightly larger.
+/// Asserts that `events` survive encoding and decoding. The size limits are raised, because re-encoded timestamp deltas
+/// can make the batch slightly larger.
 fn assert_round_trip(codec: Codec, producer: Option<Producer>, events: &[Event]) {
     let limits = Limits { batch_bytes: 1024 * 1024, uncompressed_bytes: 1024 * 1024, ..LIMITS };
     let mut builder = BatchBuilder::new(codec).with_limits(limits);
@@ -76,34 +81,40 @@ fn assert_round_trip(codec: Codec, producer: Option<Producer>, events: &[Event])
     }
     for event in events {
         if let Err(error) = builder.push(event) {
-            panic!("internal error: the batch builder rejected an event that is within the size limits: {error}");
+            panic!(
+                "internal error: the batch builder rejected an event that is within the size limits: {error}"
+            );
         }
     }
     let batch = match builder.build() {
         Ok(batch) => batch,
-        Err(error) => panic!("internal error: the batch builder rejected a batch that is within the size limits: {error}"),
+        Err(error) => panic!(
+            "internal error: the batch builder rejected a batch that is within the size limits: {error}"
+        ),
     };
     match decode(batch, &limits) {
         Ok(records) => {
             assert_eq!(records.info().producer, producer);
             assert!(records.map(|r| r.event).eq(events.iter().cloned()));
         }
-        Err(error) => panic!("internal error: cannot decode a batch that the batch builder has just encoded: {error}"),
+        Err(error) => {
+            panic!("internal error: cannot decode a batch that the batch builder has just encoded: {error}")
+        }
     }
 }
 
 /// Derives events from the input and checks that they survive encoding and decoding.
-pub fn round_trip(data: &[u8]) {
+pub fn check_round_trip(data: &[u8]) {
     let mut input = FuzzInput(data);
-    let codec = Codec::ALL[usize::from(input.byte()) % Codec::ALL.len()];
-    let producer = (input.byte() % 2 == 0).then(|| Producer {
-        id: ProducerId(input.number(6) as i64),
-        epoch: ProducerEpoch(input.number(1) as i16),
-        sequence: Sequence::ZERO.plus(input.number(4) as u32),
+    let codec = Codec::ALL[usize::from(input.next_byte()) % Codec::ALL.len()];
+    let producer = (input.next_byte() % 2 == 0).then(|| Producer {
+        id: ProducerId(input.next_number(6) as i64),
+        epoch: ProducerEpoch(input.next_number(1) as i16),
+        sequence: Sequence::ZERO.plus(input.next_number(4) as u32),
     });
-    let mut events = vec![input.event()];
+    let mut events = vec![input.next_event()];
     while !input.0.is_empty() && events.len() < 100 {
-        events.push(input.event());
+        events.push(input.next_event());
     }
     assert_round_trip(codec, producer, &events);
 }
@@ -112,18 +123,18 @@ pub fn round_trip(data: &[u8]) {
 struct FuzzInput<'a>(&'a [u8]);
 
 impl FuzzInput<'_> {
-    fn byte(&mut self) -> u8 {
+    fn next_byte(&mut self) -> u8 {
         let Some((&byte, rest)) = self.0.split_first() else { return 0 };
         self.0 = rest;
         byte
     }
 
-    fn number(&mut self, bytes: usize) -> u64 {
-        (0..bytes).fold(0, |number, _| number << 8 | u64::from(self.byte()))
+    fn next_number(&mut self, byte_count: usize) -> u64 {
+        (0..byte_count).fold(0, |number, _| number << 8 | u64::from(self.next_byte()))
     }
 
     fn take_bytes(&mut self, max_len: usize) -> &[u8] {
-        let length = usize::from(self.byte()).min(max_len).min(self.0.len());
+        let length = usize::from(self.next_byte()).min(max_len).min(self.0.len());
         let (head, rest) = self.0.split_at(length);
         self.0 = rest;
         head
@@ -131,13 +142,13 @@ impl FuzzInput<'_> {
 
     /// Returns null or a repeated byte sequence, so that codecs have something to compress.
     fn nullable_bytes(&mut self) -> Option<Bytes> {
-        let repeats = usize::from(self.byte() % 50);
-        (repeats > 0).then(|| Bytes::from(self.take_bytes(32).repeat(repeats - 1)))
+        let repeat_count = usize::from(self.next_byte() % 50);
+        (repeat_count > 0).then(|| Bytes::from(self.take_bytes(32).repeat(repeat_count - 1)))
     }
 
-    fn event(&mut self) -> Event {
-        let timestamp = Timestamp(self.number(6).min(MAX_TIMESTAMP as u64));
-        let headers = (0..self.byte() % 4)
+    fn next_event(&mut self) -> Event {
+        let timestamp = Timestamp(self.next_number(6).min(MAX_TIMESTAMP as u64));
+        let headers = (0..self.next_byte() % 4)
             .map(|_| Header {
                 key: String::from_utf8_lossy(self.take_bytes(16)).into_owned(),
                 value: self.nullable_bytes(),

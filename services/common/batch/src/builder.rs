@@ -76,7 +76,7 @@ impl BatchBuilder {
     }
 
     /// Returns the number of events pushed.
-    pub fn events(&self) -> u32 {
+    pub fn event_count(&self) -> u32 {
         self.event_count
     }
 
@@ -96,26 +96,32 @@ impl BatchBuilder {
     /// that case, build this batch and push the event to a new one. If an empty batch is full too, the event is too
     /// large.
     pub fn push(&mut self, event: &Event) -> Result<(), BatchError> {
-        let index = self.event_count;
+        let event_index = self.event_count;
         let timestamp = i64::try_from(event.timestamp.0).ok().filter(|time| *time <= MAX_TIMESTAMP).ok_or(
-            BatchError::Record { index, fault: RecordFault::Timestamp(i128::from(event.timestamp.0)) },
+            BatchError::Record {
+                index: event_index,
+                fault: RecordFault::Timestamp(i128::from(event.timestamp.0)),
+            },
         )?;
         if event.headers.len() > self.limits.event_headers {
             let (headers, limit) = (event.headers.len(), self.limits.event_headers);
-            return Err(BatchError::TooManyHeaders { index, headers, limit });
+            return Err(BatchError::TooManyHeaders { index: event_index, headers, limit });
         }
         if event.bytes() > self.limits.event_bytes {
             let (bytes, limit) = (event.bytes(), self.limits.event_bytes);
-            return Err(BatchError::EventTooLarge { index, bytes, limit });
+            return Err(BatchError::EventTooLarge { index: event_index, bytes, limit });
         }
-        if index as usize >= self.limits.events {
-            return Err(BatchError::TooManyEvents { events: index as usize + 1, limit: self.limits.events });
+        if event_index as usize >= self.limits.events {
+            return Err(BatchError::TooManyEvents {
+                events: event_index as usize + 1,
+                limit: self.limits.events,
+            });
         }
         // As in Kafka's client, timestamp deltas are relative to the batch's first event.
-        let base_timestamp = if index == 0 { timestamp } else { self.base_timestamp };
+        let base_timestamp = if event_index == 0 { timestamp } else { self.base_timestamp };
         let timestamp_delta = timestamp - base_timestamp;
-        let body_bytes = body_size(event, timestamp_delta, index);
-        let bytes = self.buffer.len() + varint::size(body_bytes as i64) + body_bytes;
+        let body_bytes = record_body_size(event, timestamp_delta, event_index);
+        let bytes = self.buffer.len() + varint::encoded_len(body_bytes as i64) + body_bytes;
         if bytes > self.limits.batch_bytes {
             return Err(BatchError::TooLarge { bytes, limit: self.limits.batch_bytes });
         }
@@ -125,8 +131,12 @@ impl BatchBuilder {
 
         self.buffer.reserve(bytes - self.buffer.len());
         varint::write(&mut self.buffer, body_bytes as i64);
-        write_body(&mut self.buffer, event, timestamp_delta, index);
-        debug_assert_eq!(self.buffer.len(), bytes, "internal error: the encoded size of an event differs from its calculated size");
+        write_record_body(&mut self.buffer, event, timestamp_delta, event_index);
+        debug_assert_eq!(
+            self.buffer.len(),
+            bytes,
+            "internal error: the encoded size of an event differs from its calculated size"
+        );
         self.base_timestamp = base_timestamp;
         self.max_timestamp = self.max_timestamp.max(timestamp);
         self.event_count += 1;
@@ -187,37 +197,39 @@ impl BatchBuilder {
     }
 }
 
-fn nullable_size(part: Option<&Bytes>) -> usize {
-    part.map_or(varint::size(-1), |part| varint::size(part.len() as i64) + part.len())
+fn nullable_size(field_bytes: Option<&Bytes>) -> usize {
+    field_bytes.map_or(varint::encoded_len(-1), |field_bytes| {
+        varint::encoded_len(field_bytes.len() as i64) + field_bytes.len()
+    })
 }
 
-fn write_nullable(out: &mut Vec<u8>, part: Option<&Bytes>) {
-    match part {
+fn write_nullable(out: &mut Vec<u8>, field_bytes: Option<&Bytes>) {
+    match field_bytes {
         None => varint::write(out, -1),
-        Some(part) => {
-            varint::write(out, part.len() as i64);
-            out.extend_from_slice(part);
+        Some(field_bytes) => {
+            varint::write(out, field_bytes.len() as i64);
+            out.extend_from_slice(field_bytes);
         }
     }
 }
 
 /// Returns the number of bytes that [`write_body`] writes.
-fn body_size(event: &Event, timestamp_delta: i64, offset_delta: u32) -> usize {
+fn record_body_size(event: &Event, timestamp_delta: i64, offset_delta: u32) -> usize {
     let header_bytes: usize = event
         .headers
         .iter()
-        .map(|h| varint::size(h.key.len() as i64) + h.key.len() + nullable_size(h.value.as_ref()))
+        .map(|h| varint::encoded_len(h.key.len() as i64) + h.key.len() + nullable_size(h.value.as_ref()))
         .sum();
-    1 + varint::size(timestamp_delta)
-        + varint::size(i64::from(offset_delta))
+    1 + varint::encoded_len(timestamp_delta)
+        + varint::encoded_len(i64::from(offset_delta))
         + nullable_size(event.key.as_ref())
         + nullable_size(event.value.as_ref())
-        + varint::size(event.headers.len() as i64)
+        + varint::encoded_len(event.headers.len() as i64)
         + header_bytes
 }
 
 /// Writes a record without its length prefix.
-fn write_body(out: &mut Vec<u8>, event: &Event, timestamp_delta: i64, offset_delta: u32) {
+fn write_record_body(out: &mut Vec<u8>, event: &Event, timestamp_delta: i64, offset_delta: u32) {
     out.push(0);
     varint::write(out, timestamp_delta);
     varint::write(out, i64::from(offset_delta));

@@ -23,8 +23,9 @@ pub(crate) const LZ4_BLOCK_BYTES: usize = 64 * 1024;
 pub(crate) const LZ4_UNCOMPRESSED_FLAG: u32 = 1 << 31;
 /// Records larger than this are compressed only if a sample of them compresses well.
 const SAMPLING_THRESHOLD_BYTES: usize = 16 * 1024;
-/// The number of evenly spread pieces in a compressibility sample, and the bytes per piece. A piece spans several small
-/// records, so it shows their repetition. Using several pieces stops one large record from deciding for the batch.
+/// The shape of the sample that tests compressibility: (number of evenly spread pieces, bytes per piece). Each piece is
+/// long enough to show repetition between small records. Several pieces are taken so that one large record cannot
+/// decide for the whole batch.
 const SAMPLE_PIECES_AND_BYTES: (usize, usize) = (4, 1024);
 
 /// Returns `header_bytes` zero bytes followed by the compressed `records`, or `None` if compression saves too little.
@@ -66,8 +67,8 @@ fn take_sample(records: &[u8]) -> Vec<u8> {
     let mut sample = Vec::with_capacity(pieces * piece_bytes);
     for piece in 0..pieces {
         // Sample the middle of each quarter, because the first record may be atypical.
-        let start = piece * stride + (stride - piece_bytes) / 2;
-        sample.extend_from_slice(&records[start..start + piece_bytes]);
+        let piece_start = piece * stride + (stride - piece_bytes) / 2;
+        sample.extend_from_slice(&records[piece_start..piece_start + piece_bytes]);
     }
     sample
 }
@@ -103,15 +104,15 @@ fn compress_snappy(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
 
 /// Writes the LZ4 frame directly, because the library's encoder makes an extra copy of both input and output.
 fn compress_lz4(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-    let mut table = CompressTable::default();
+    let mut hash_table = CompressTable::default();
     out.extend_from_slice(&LZ4_HEADER);
     for block in records.chunks(LZ4_BLOCK_BYTES) {
         let length_position = out.len();
         let block_start = length_position + 4;
         out.resize(block_start + get_maximum_output_size(block.len()), 0);
-        let compressed_len =
-            compress_into_with_table(block, &mut out[block_start..], &mut table).map_err(io::Error::other)?;
-        let length = if compressed_len < block.len() {
+        let compressed_len = compress_into_with_table(block, &mut out[block_start..], &mut hash_table)
+            .map_err(io::Error::other)?;
+        let block_length_field = if compressed_len < block.len() {
             out.truncate(block_start + compressed_len);
             compressed_len as u32
         } else {
@@ -119,7 +120,7 @@ fn compress_lz4(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
             out.extend_from_slice(block);
             block.len() as u32 | LZ4_UNCOMPRESSED_FLAG
         };
-        out[length_position..block_start].copy_from_slice(&length.to_le_bytes());
+        out[length_position..block_start].copy_from_slice(&block_length_field.to_le_bytes());
     }
     out.extend_from_slice(&[0; 4]);
     Ok(())
@@ -133,15 +134,15 @@ mod tests {
     use super::*;
     use crate::decompress::decompress;
 
-    fn random_bytes(bytes: usize) -> Vec<u8> {
-        let mut noise = vec![0; bytes];
-        StdRng::seed_from_u64(7).fill_bytes(&mut noise);
-        noise
+    fn random_bytes(len: usize) -> Vec<u8> {
+        let mut random_data = vec![0; len];
+        StdRng::seed_from_u64(7).fill_bytes(&mut random_data);
+        random_data
     }
 
-    fn repeated_json(bytes: usize) -> Vec<u8> {
-        let line = br#"{"order":17,"state":"paid"}"#;
-        line.iter().copied().cycle().take(bytes).collect()
+    fn repeated_json(len: usize) -> Vec<u8> {
+        let json_line = br#"{"order":17,"state":"paid"}"#;
+        json_line.iter().copied().cycle().take(len).collect()
     }
 
     #[test]
@@ -166,12 +167,12 @@ mod tests {
     #[test]
     fn lz4_frame_matches_library_encoder() {
         use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
-        let info = FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Independent);
-        let mut encoder = FrameEncoder::with_frame_info(info, Vec::new());
+        let frame_info = FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Independent);
+        let mut encoder = FrameEncoder::with_frame_info(frame_info, Vec::new());
         encoder.write_all(&random_bytes(100)).unwrap();
-        let mut actual = Vec::new();
-        compress_lz4(&random_bytes(100), &mut actual).unwrap();
-        assert_eq!(encoder.finish().unwrap(), actual);
+        let mut actual_frame = Vec::new();
+        compress_lz4(&random_bytes(100), &mut actual_frame).unwrap();
+        assert_eq!(encoder.finish().unwrap(), actual_frame);
     }
 
     #[test]

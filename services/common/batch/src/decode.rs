@@ -31,7 +31,7 @@ pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Records, BatchError> {
         limits: *limits,
         record_bytes,
         byte_position: 0,
-        next_index: 0,
+        next_record_index: 0,
     })
 }
 
@@ -46,7 +46,7 @@ pub struct Records {
     record_bytes: Bytes,
     /// The byte offset of the next record.
     byte_position: usize,
-    next_index: u32,
+    next_record_index: u32,
 }
 
 impl Records {
@@ -60,15 +60,18 @@ impl Iterator for Records {
     type Item = Record;
 
     fn next(&mut self) -> Option<Record> {
-        if self.next_index == self.info.events {
+        if self.next_record_index == self.info.events {
             return None;
         }
         let mut headers = Vec::new();
-        let slice = |part: Option<&[u8]>| part.map(|part| self.record_bytes.slice_ref(part));
-        let mut reader =
-            RecordReader::new(&self.record_bytes[self.byte_position..], self.next_index, self.base_timestamp);
+        let to_shared_bytes = |part: Option<&[u8]>| part.map(|part| self.record_bytes.slice_ref(part));
+        let mut reader = RecordReader::new(
+            &self.record_bytes[self.byte_position..],
+            self.next_record_index,
+            self.base_timestamp,
+        );
         let record = reader.read_record(&self.limits, |key, value| {
-            headers.push(Header { key: key.to_owned(), value: slice(value) });
+            headers.push(Header { key: key.to_owned(), value: to_shared_bytes(value) });
         });
         let record = match record {
             Ok(record) => record,
@@ -76,20 +79,20 @@ impl Iterator for Records {
             Err(error) => unreachable!("the batch was already validated: {error}"),
         };
         let event = Event {
-            key: slice(record.key),
-            value: slice(record.value),
+            key: to_shared_bytes(record.key),
+            value: to_shared_bytes(record.value),
             headers,
             timestamp: Timestamp(record.timestamp.unsigned_abs()),
         };
-        let offset = self.base_offset.plus(u64::from(self.next_index));
+        let offset = self.base_offset.plus(u64::from(self.next_record_index));
         self.byte_position = self.record_bytes.len() - reader.unread_bytes().len();
-        self.next_index += 1;
+        self.next_record_index += 1;
         Some(Record { offset, event })
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let remaining = (self.info.events - self.next_index) as usize;
-        (remaining, Some(remaining))
+        let remaining_records = (self.info.events - self.next_record_index) as usize;
+        (remaining_records, Some(remaining_records))
     }
 }
 

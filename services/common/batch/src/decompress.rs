@@ -73,15 +73,15 @@ fn read_capped(
     let mut records = Vec::new();
     let mut filled_len = 0;
     // Start at four times the compressed size, which is enough for most batches to need only one allocation.
-    let mut next_size = compressed_len.saturating_mul(4).clamp(512, 1024 * 1024).min(max_bytes);
+    let mut next_buffer_size = compressed_len.saturating_mul(4).clamp(512, 1024 * 1024).min(max_bytes);
     loop {
         if filled_len == records.len() {
             if filled_len == max_bytes {
                 break;
             }
-            records.reserve_exact(next_size - filled_len);
-            records.resize(next_size, 0);
-            next_size = next_size.saturating_mul(2).min(max_bytes);
+            records.reserve_exact(next_buffer_size - filled_len);
+            records.resize(next_buffer_size, 0);
+            next_buffer_size = next_buffer_size.saturating_mul(2).min(max_bytes);
         }
         match decoder.read(&mut records[filled_len..]) {
             Ok(0) => {
@@ -103,16 +103,17 @@ fn read_capped(
 
 fn decompress_snappy(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError> {
     let mut records = Vec::new();
-    // Raw snappy cannot start with this header, which would encode a copy of bytes that do not exist yet.
+    // Input without the Java library's header is raw Snappy. The two cannot be confused, because that header is not
+    // valid raw Snappy.
     let Some(mut blocks) = bytes.strip_prefix(&XERIAL_HEADER) else {
         decompress_snappy_block(bytes, &mut records, max_bytes)?;
         return Ok(records);
     };
     while !blocks.is_empty() {
         let truncation_error = || decompress_error(Codec::Snappy, "truncated inside a block");
-        let (length, rest) = blocks.split_first_chunk().ok_or_else(truncation_error)?;
-        let length = u32::from_be_bytes(*length) as usize;
-        let (block, rest) = rest.split_at_checked(length).ok_or_else(truncation_error)?;
+        let (block_len, rest) = blocks.split_first_chunk().ok_or_else(truncation_error)?;
+        let block_len = u32::from_be_bytes(*block_len) as usize;
+        let (block, rest) = rest.split_at_checked(block_len).ok_or_else(truncation_error)?;
         decompress_snappy_block(block, &mut records, max_bytes)?;
         blocks = rest;
     }
@@ -154,10 +155,15 @@ fn decompress_lz4(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError>
         return decompress_lz4_blocks(blocks, max_bytes);
     }
     // Accept only the frames that Kafka can read. This excludes legacy frames, skippable frames and dependent blocks.
-    let header = bytes.strip_prefix(&LZ4_MAGIC).and_then(|unread| unread.first());
-    match header {
+    let flags_byte = bytes.strip_prefix(&LZ4_MAGIC).and_then(|unread| unread.first());
+    match flags_byte {
         Some(flg) if flg & LZ4_VERSION_AND_INDEPENDENT == LZ4_EXPECTED_FLAGS => {}
-        Some(_) => return Err(decompress_error(Codec::Lz4, "unsupported LZ4 frame format; use frame version 1 with independent blocks, as Kafka requires")),
+        Some(_) => {
+            return Err(decompress_error(
+                Codec::Lz4,
+                "unsupported LZ4 frame format; use frame version 1 with independent blocks, as Kafka requires",
+            ));
+        }
         None => return Err(decompress_error(Codec::Lz4, "missing LZ4 frame header")),
     }
     let mut decoder = FrameDecoder::new(EofTracker { unread: bytes, hit_eof: false });
@@ -243,8 +249,8 @@ impl BufRead for EofTracker<'_> {
         Ok(self.unread)
     }
 
-    fn consume(&mut self, read: usize) {
-        self.unread = &self.unread[read..];
+    fn consume(&mut self, byte_count: usize) {
+        self.unread = &self.unread[byte_count..];
     }
 }
 
@@ -284,13 +290,16 @@ mod tests {
         let large_block_frame = lz4_frame(&[(LZ4_BLOCK_BYTES as u32 + 1, &[0; LZ4_BLOCK_BYTES + 1])]);
         assert!(matches!(decompress_lz4(&large_block_frame, 1 << 20), Err(BatchError::Decompress { .. })));
         // Test a compressed block that exceeds the cap by one byte, and one that exceeds the block size.
-        let zeros = |bytes| lz4_flex::block::compress(&vec![0; bytes]);
-        let block = zeros(1000);
-        let single_block = lz4_frame(&[(block.len() as u32, &block), (0, b"")]);
-        assert_eq!(decompress_lz4(&single_block, 1000), Ok(vec![0; 1000]));
-        assert_eq!(decompress_lz4(&single_block, 999), Err(BatchError::Uncompressed { limit: 999 }));
-        let block = zeros(LZ4_BLOCK_BYTES + 1);
-        let oversized = lz4_frame(&[(block.len() as u32, &block), (0, b"")]);
-        assert!(matches!(decompress_lz4(&oversized, 1 << 20), Err(BatchError::Decompress { .. })));
+        let compress_zeros = |bytes| lz4_flex::block::compress(&vec![0; bytes]);
+        let block = compress_zeros(1000);
+        let single_block_frame = lz4_frame(&[(block.len() as u32, &block), (0, b"")]);
+        assert_eq!(decompress_lz4(&single_block_frame, 1000), Ok(vec![0; 1000]));
+        assert_eq!(decompress_lz4(&single_block_frame, 999), Err(BatchError::Uncompressed { limit: 999 }));
+        let block = compress_zeros(LZ4_BLOCK_BYTES + 1);
+        let oversized_block_frame = lz4_frame(&[(block.len() as u32, &block), (0, b"")]);
+        assert!(matches!(
+            decompress_lz4(&oversized_block_frame, 1 << 20),
+            Err(BatchError::Decompress { .. })
+        ));
     }
 }

@@ -33,9 +33,9 @@ impl Event {
     /// Returns the size that counts towards the event limit: the bytes of the key, value, header keys and header
     /// values.
     pub fn bytes(&self) -> usize {
-        let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
-        let header_bytes: usize = self.headers.iter().map(|h| h.key.len() + length(&h.value)).sum();
-        length(&self.key) + length(&self.value) + header_bytes
+        let len_or_zero = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
+        let header_bytes: usize = self.headers.iter().map(|h| h.key.len() + len_or_zero(&h.value)).sum();
+        len_or_zero(&self.key) + len_or_zero(&self.value) + header_bytes
     }
 }
 

@@ -22,14 +22,14 @@ pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, Bat
         Codec::None => bytes.slice_ref(view.records()),
         codec => decompress(codec, view.records(), limits.uncompressed_bytes)?.into(),
     };
-    let slice = |part: Option<&[u8]>| part.map(|part| records.slice_ref(part));
+    let to_shared_bytes = |part: Option<&[u8]>| part.map(|part| records.slice_ref(part));
     let append_time = view.is_log_append_time().then(|| view.max_timestamp().clamp(0, MAX_TIMESTAMP));
     let mut reader = RecordReader::for_kafka_broker(&records, view.base_timestamp());
     let (mut decoded_records, mut previous_delta) = (Vec::new(), -1);
     for index in 0..view.records_count().max(0).cast_unsigned() {
         let mut headers = Vec::new();
         let record = reader.read_record(limits, |key, value| {
-            headers.push(Header { key: key.to_owned(), value: slice(value) })
+            headers.push(Header { key: key.to_owned(), value: to_shared_bytes(value) })
         })?;
         let offset_delta = record.offset_delta;
         if offset_delta <= previous_delta || offset_delta > view.last_offset_delta() {
@@ -37,7 +37,12 @@ pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, Bat
         }
         previous_delta = offset_delta;
         let timestamp = Timestamp(append_time.unwrap_or(record.timestamp).unsigned_abs());
-        let event = Event { key: slice(record.key), value: slice(record.value), headers, timestamp };
+        let event = Event {
+            key: to_shared_bytes(record.key),
+            value: to_shared_bytes(record.value),
+            headers,
+            timestamp,
+        };
         let offset = Offset(view.base_offset().0.saturating_add(offset_delta.unsigned_abs().into()));
         decoded_records.push(Record { offset, event });
     }

@@ -49,9 +49,9 @@ fn escape_id(id: &str) -> String {
 }
 
 fn unescape_name(name: &str) -> Option<String> {
-    let mut parts = name.strip_prefix(ESCAPE_PREFIX)?.split(ESCAPE_CHAR);
-    let mut id = parts.next()?.as_bytes().to_vec();
-    for part in parts {
+    let mut escaped_parts = name.strip_prefix(ESCAPE_PREFIX)?.split(ESCAPE_CHAR);
+    let mut id = escaped_parts.next()?.as_bytes().to_vec();
+    for part in escaped_parts {
         let (digits, literal_text) = part.split_at_checked(2)?;
         id.push(u8::from_str_radix(digits, 16).ok()?);
         id.extend_from_slice(literal_text.as_bytes());

@@ -44,6 +44,6 @@ pub use sampled::{SampledEvent, sampled};
 pub use stamp::{stamp, stamped};
 pub use trace_context::{NoTraceContext, TRACEPARENT, TRACESTATE, TraceContext};
 pub use trace_steps::{CompletedStep, MaybeTraces, Step, Traces};
-pub use transaction::{Marker, clear_transactional_flag, set_transactional_flag};
+pub use transaction::{TransactionMarker, clear_transactional_flag, set_transactional_flag};
 pub use validate::{BatchInfo, accept, accept_in_transaction, validate};
 pub use view::BatchView;

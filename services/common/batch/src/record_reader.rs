@@ -23,12 +23,12 @@ pub(crate) struct RecordReader<'a> {
 }
 
 impl<'a> RecordReader<'a> {
-    /// Creates a reader whose first record has number `index` in its batch. `base_timestamp` must be valid.
+    /// Creates a reader whose first record is at position `next_index` in its batch. `base_timestamp` must be valid.
     pub(crate) fn new(records: &'a [u8], next_index: u32, base_timestamp: i64) -> Self {
         Self { unread: records, next_index, base_timestamp, is_from_broker: false }
     }
 
-    /// Starts at the first record of a batch stored by a Kafka broker.
+    /// Creates a reader for a batch that a Kafka broker stored, starting at the batch's first record.
     pub(crate) fn for_kafka_broker(records: &'a [u8], base_timestamp: i64) -> Self {
         Self { unread: records, next_index: 0, base_timestamp, is_from_broker: true }
     }
@@ -47,49 +47,50 @@ impl<'a> RecordReader<'a> {
         let index = self.next_index;
         let record_error = |fault| BatchError::Record { index, fault };
 
-        let mut records = FieldReader(self.unread);
-        let length = records.read_length("length").map_err(record_error)?;
-        let mut fields = FieldReader(records.take("length", length).map_err(record_error)?);
+        let mut batch_reader = FieldReader(self.unread);
+        let record_len = batch_reader.read_length("length").map_err(record_error)?;
+        let mut field_reader = FieldReader(batch_reader.take("length", record_len).map_err(record_error)?);
 
-        let attributes = fields.read_byte("attributes").map_err(record_error)?;
+        let attributes = field_reader.read_byte("attributes").map_err(record_error)?;
         if attributes != 0 {
             return Err(record_error(RecordFault::Attributes(attributes)));
         }
-        let timestamp = match fields.read_timestamp(self.base_timestamp) {
+        let timestamp = match field_reader.read_timestamp(self.base_timestamp) {
             Err(RecordFault::Timestamp(time)) if self.is_from_broker => {
                 time.clamp(0, MAX_TIMESTAMP.into()) as i64
             }
             timestamp => timestamp.map_err(record_error)?,
         };
-        let delta = fields.read_varint("offset delta").map_err(record_error)?;
-        if u32::try_from(delta) != Ok(index) && !self.is_from_broker {
-            return Err(record_error(RecordFault::OffsetDelta(delta)));
+        let offset_delta = field_reader.read_varint("offset delta").map_err(record_error)?;
+        if u32::try_from(offset_delta) != Ok(index) && !self.is_from_broker {
+            return Err(record_error(RecordFault::OffsetDelta(offset_delta)));
         }
-        let key = fields.read_nullable_bytes("key length").map_err(record_error)?;
-        let value = fields.read_nullable_bytes("value length").map_err(record_error)?;
+        let key = field_reader.read_nullable_bytes("key length").map_err(record_error)?;
+        let value = field_reader.read_nullable_bytes("value length").map_err(record_error)?;
         let mut bytes = key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len);
 
-        let headers = fields.read_length("count of headers").map_err(record_error)?;
+        let headers = field_reader.read_length("count of headers").map_err(record_error)?;
         if headers > limits.event_headers {
             return Err(BatchError::TooManyHeaders { index, headers, limit: limits.event_headers });
         }
         for _ in 0..headers {
-            let length = fields.read_length("length of a header's key").map_err(record_error)?;
-            let key = fields.take("length of a header's key", length).map_err(record_error)?;
+            let record_len = field_reader.read_length("length of a header's key").map_err(record_error)?;
+            let key = field_reader.take("length of a header's key", record_len).map_err(record_error)?;
             let key = std::str::from_utf8(key).map_err(|_| record_error(RecordFault::HeaderKey))?;
-            let value = fields.read_nullable_bytes("length of a header's value").map_err(record_error)?;
+            let value =
+                field_reader.read_nullable_bytes("length of a header's value").map_err(record_error)?;
             bytes += key.len() + value.map_or(0, <[u8]>::len);
             on_header(key, value);
         }
-        if !fields.0.is_empty() {
-            return Err(record_error(RecordFault::Tail(fields.0.len())));
+        if !field_reader.0.is_empty() {
+            return Err(record_error(RecordFault::Tail(field_reader.0.len())));
         }
         if bytes > limits.event_bytes {
             return Err(BatchError::EventTooLarge { index, bytes, limit: limits.event_bytes });
         }
-        self.unread = records.0;
+        self.unread = batch_reader.0;
         self.next_index += 1;
-        Ok(RawRecord { offset_delta: delta, timestamp, key, value })
+        Ok(RawRecord { offset_delta, timestamp, key, value })
     }
 }
 

@@ -18,15 +18,15 @@ pub struct SampledEvent {
     pub context: TraceContext,
 }
 
-/// Finds the first `limit` sampled events that `filter` accepts by index and timestamp. An event with an invalid
-/// `traceparent` is skipped.
+/// Returns up to `max_events` events of `batch` that belong to a sampled trace. `filter` selects events by index and
+/// timestamp. Events with an invalid `traceparent` are skipped.
 ///
 /// # Errors
 /// Fails if the records cannot be decoded. The CRC is not checked.
 pub fn sampled(
     batch: &[u8],
     limits: &Limits,
-    limit: usize,
+    max_events: usize,
     filter: impl Fn(u32, Timestamp) -> bool,
 ) -> Result<Vec<SampledEvent>, BatchError> {
     let view = BatchView::new(batch)?;
@@ -37,7 +37,7 @@ pub fn sampled(
     let mut reader = RecordReader::new(&records, 0, view.base_timestamp());
     let mut sampled_events = Vec::new();
     for index in 0.. {
-        if reader.unread_bytes().is_empty() || sampled_events.len() == limit {
+        if reader.unread_bytes().is_empty() || sampled_events.len() == max_events {
             break;
         }
         let mut traceparent = None;

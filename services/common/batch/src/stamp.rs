@@ -10,7 +10,10 @@ use crate::layout::{BASE_OFFSET, HEADER_BYTES, LEADER_EPOCH};
 /// # Panics
 /// If `batch` is shorter than a header: only batches that were validated are appended.
 pub fn stamp(batch: &mut [u8], base_offset: Offset, leader_epoch: LogEpoch) {
-    assert!(batch.len() >= HEADER_BYTES, "internal error: cannot assign offsets to a batch that is shorter than a batch header");
+    assert!(
+        batch.len() >= HEADER_BYTES,
+        "internal error: cannot assign offsets to a batch that is shorter than a batch header"
+    );
     batch[BASE_OFFSET..BASE_OFFSET + 8].copy_from_slice(&base_offset.0.to_be_bytes());
     batch[LEADER_EPOCH..LEADER_EPOCH + 4].copy_from_slice(&leader_epoch.0.to_be_bytes());
 }

@@ -45,9 +45,9 @@ impl FromStr for TraceContext {
     fn from_str(text: &str) -> Result<Self, NoTraceContext> {
         let is_hex = |part: &str| part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         let mut parts = text.splitn(5, '-');
-        let mut next_hex_field = |length| parts.next().filter(|part| part.len() == length && is_hex(part));
+        let mut take_hex_field = |length| parts.next().filter(|part| part.len() == length && is_hex(part));
         let (version, trace, span, flags) =
-            (next_hex_field(2), next_hex_field(32), next_hex_field(16), next_hex_field(2));
+            (take_hex_field(2), take_hex_field(32), take_hex_field(16), take_hex_field(2));
         let (Some(version), Some(trace), Some(span), Some(flags)) = (version, trace, span, flags) else {
             return Err(NoTraceContext);
         };
@@ -82,9 +82,11 @@ mod tests {
         assert!(context.is_sampled());
         assert_eq!((context.span_id, context.to_string().as_str()), (0xf0_67aa_0ba9_02b7, VALID_TRACEPARENT));
         assert!(!VALID_TRACEPARENT.replace("-01", "-02").parse::<TraceContext>().unwrap().is_sampled());
-        let future_version = VALID_TRACEPARENT.replacen("00", "cc", 1) + "-what-comes-later";
+        let future_version_traceparent = VALID_TRACEPARENT.replacen("00", "cc", 1) + "-what-comes-later";
         assert_eq!(
-            future_version.parse::<TraceContext>().map(|future_version| future_version.trace_id),
+            future_version_traceparent
+                .parse::<TraceContext>()
+                .map(|future_version_traceparent| future_version_traceparent.trace_id),
             Ok(context.trace_id)
         );
     }

@@ -38,7 +38,7 @@ pub struct CompletedStep {
     /// The start of the step, by this node's clock.
     pub started_at: SystemTime,
     pub duration: Duration,
-    /// The step's latency, if it is measured. The tracer that accepts the step reports it.
+    /// The step's latency, if it was measured. The tracer reports this value when it accepts the step.
     pub latency: Option<Duration>,
 }
 

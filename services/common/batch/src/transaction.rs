@@ -10,27 +10,27 @@ use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 use crate::layout::{ATTRIBUTES, BASE_SEQUENCE, CONTROL_FLAG, CRC, TRANSACTIONAL_FLAG};
 use crate::{BatchBuilder, BatchError, BatchView, Codec, Event, Producer, Sequence};
 
-/// The byte positions of the kind (commit or abort) and the transaction number in a marker's record. They are fixed
-/// because every preceding length takes one byte.
+/// The byte positions, in a transaction marker's record, of its kind (commit or abort) and its transaction number. The
+/// positions are fixed, because every preceding length field takes one byte.
 const MARKER_KIND_POSITION: usize = 7;
 const TRANSACTION_NUMBER_POSITION: usize = 12;
 
 /// A control record that ends a producer's transaction in a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Marker {
+pub struct TransactionMarker {
     pub producer: ProducerId,
     pub epoch: ProducerEpoch,
     /// True for a commit, false for an abort.
     pub is_committed: bool,
-    /// The producer's transaction number, so that a duplicate marker does not end the next transaction. 0 ends
-    /// whichever transaction is open.
+    /// The number of the transaction to end, which stops a duplicate marker from ending the producer's next
+    /// transaction. 0 ends whichever transaction is open.
     pub transaction_number: i32,
     /// Whether the marker starts a new producer epoch (with sequence 0), so that the lane rejects batches of the
     /// previous epoch. Other markers have no sequence number.
     pub fences_previous_epoch: bool,
 }
 
-impl Marker {
+impl TransactionMarker {
     /// Encodes the marker as a control batch.
     ///
     /// # Errors
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn marker_round_trips_and_cannot_be_published() {
         for (is_committed, fences_previous_epoch) in [(true, false), (false, true)] {
-            let marker = Marker {
+            let marker = TransactionMarker {
                 producer: PRODUCER.id,
                 epoch: PRODUCER.epoch,
                 is_committed,
@@ -121,7 +121,10 @@ mod tests {
             };
             let batch = marker.to_batch(Timestamp(1_800_000_000_000)).unwrap();
             let view = BatchView::new(&batch).unwrap();
-            assert_eq!((Marker::from_batch(&view), view.crc()), (Some(marker), view.computed_crc()));
+            assert_eq!(
+                (TransactionMarker::from_batch(&view), view.crc()),
+                (Some(marker), view.computed_crc())
+            );
             assert_eq!(view.records()[5..9], [0, 0, 0, u8::from(is_committed)], "the key, as Kafka has it");
             assert_eq!(accept_in_transaction(batch, &Limits::DEFAULT), Err(BatchError::Control));
         }
@@ -131,14 +134,15 @@ mod tests {
     fn transactional_flag_round_trips_and_needs_producer() {
         let plain_batch = single_event_batch(BatchBuilder::new(Codec::None).with_producer(PRODUCER));
         let batch = set_transactional_flag(plain_batch.clone());
-        assert_eq!(Marker::from_batch(&BatchView::new(&batch).unwrap()), None);
+        assert_eq!(TransactionMarker::from_batch(&BatchView::new(&batch).unwrap()), None);
         assert_eq!(accept(batch.clone(), &Limits::DEFAULT), Err(BatchError::Transactional));
         assert_eq!(accept_in_transaction(batch.clone(), &Limits::DEFAULT).unwrap().0, batch);
         assert_eq!(clear_transactional_flag(batch), plain_batch);
         assert_eq!(decode(clear_transactional_flag(plain_batch), &Limits::DEFAULT).unwrap().count(), 1);
-        let without_producer = set_transactional_flag(single_event_batch(BatchBuilder::new(Codec::None)));
+        let batch_without_producer =
+            set_transactional_flag(single_event_batch(BatchBuilder::new(Codec::None)));
         assert!(matches!(
-            accept_in_transaction(without_producer, &Limits::DEFAULT),
+            accept_in_transaction(batch_without_producer, &Limits::DEFAULT),
             Err(BatchError::Producer { .. })
         ));
     }

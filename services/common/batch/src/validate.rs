@@ -36,11 +36,11 @@ pub struct BatchInfo {
 /// [`BatchError`] for the first problem found.
 pub fn validate(bytes: &[u8], limits: &Limits) -> Result<BatchInfo, BatchError> {
     let view = BatchView::new(bytes)?;
-    validate_with_records(&view, limits).map(|(info, _)| info)
+    validate_with_records(&view, limits).map(|(batch_info, _)| batch_info)
 }
 
-/// Validates a batch from a producer. Like Kafka's broker, it corrects a missing or wrong `maxTimestamp`, which some
-/// clients omit. After this, no byte that the CRC covers is modified.
+/// Validates a batch from a producer, and corrects a missing or wrong `maxTimestamp` as Kafka's broker does, because
+/// some clients omit it. Once a batch is accepted, the bytes that its CRC covers never change.
 ///
 /// # Errors
 /// As for [`validate`], except for `maxTimestamp`.
@@ -62,17 +62,17 @@ fn accept_batch(
     allow_transactional: bool,
 ) -> Result<(Bytes, BatchInfo), BatchError> {
     let view = BatchView::new(&batch)?;
-    let (info, _) = scan_records(&view, limits, allow_transactional)?;
+    let (batch_info, _) = scan_records(&view, limits, allow_transactional)?;
     // The timestamp was validated, so the cast is lossless.
-    let latest_timestamp = info.max_timestamp.0 as i64;
+    let latest_timestamp = batch_info.max_timestamp.0 as i64;
     if view.max_timestamp() == latest_timestamp {
-        return Ok((batch, info));
+        return Ok((batch, batch_info));
     }
     let mut batch = batch.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
     batch[MAX_TIMESTAMP..MAX_TIMESTAMP + 8].copy_from_slice(&latest_timestamp.to_be_bytes());
     let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
-    Ok((batch.freeze(), info))
+    Ok((batch.freeze(), batch_info))
 }
 
 /// Validates a batch and returns its uncompressed records too.
@@ -80,9 +80,13 @@ pub(crate) fn validate_with_records<'a>(
     view: &BatchView<'a>,
     limits: &Limits,
 ) -> Result<(BatchInfo, Cow<'a, [u8]>), BatchError> {
-    let (info, records) = scan_records(view, limits, false)?;
-    let (stored, computed) = (view.max_timestamp(), info.max_timestamp.0 as i64);
-    if stored == computed { Ok((info, records)) } else { Err(BatchError::MaxTimestamp { stored, computed }) }
+    let (batch_info, records) = scan_records(view, limits, false)?;
+    let (stored, computed) = (view.max_timestamp(), batch_info.max_timestamp.0 as i64);
+    if stored == computed {
+        Ok((batch_info, records))
+    } else {
+        Err(BatchError::MaxTimestamp { stored, computed })
+    }
 }
 
 /// Validates a batch's header and records, except for the `maxTimestamp` field.
@@ -111,14 +115,14 @@ fn scan_records<'a>(
             events: header.event_count,
         });
     }
-    let info = BatchInfo {
+    let batch_info = BatchInfo {
         events: header.event_count,
         producer,
         max_timestamp: Timestamp(latest_timestamp.unsigned_abs()),
         codec: header.codec,
         uncompressed_bytes: records.len(),
     };
-    Ok((info, records))
+    Ok((batch_info, records))
 }
 
 fn parse_producer(view: &BatchView<'_>) -> Result<Option<Producer>, BatchError> {

@@ -9,7 +9,7 @@ pub(crate) enum VarintError {
     Overflow,
 }
 
-/// Reads an unsigned integer of at most `bits` bits, and advances `input` past it.
+/// Reads an unsigned integer of at most `bit_count` bits, and advances `input` past it.
 #[inline]
 fn read_unsigned(input: &mut &[u8], bit_count: u32) -> Result<u64, VarintError> {
     // Fast path: most values fit in one byte.
@@ -71,7 +71,7 @@ pub(crate) fn write(out: &mut Vec<u8>, value: i64) {
 }
 
 /// Returns the number of bytes that [`write`] writes.
-pub(crate) const fn size(value: i64) -> usize {
+pub(crate) const fn encoded_len(value: i64) -> usize {
     let bit_count = 64 - (zigzag(value) | 1).leading_zeros() as usize;
     bit_count.div_ceil(7)
 }
@@ -87,7 +87,7 @@ mod tests {
         {
             let mut bytes = Vec::new();
             write(&mut bytes, value);
-            assert_eq!(bytes.len(), size(value), "{value}");
+            assert_eq!(bytes.len(), encoded_len(value), "{value}");
             let mut rest = &bytes[..];
             assert_eq!(read_i64(&mut rest), Ok(value));
             assert!(rest.is_empty());

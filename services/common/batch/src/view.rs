@@ -5,8 +5,8 @@ use meridian_types::{LogEpoch, Offset, ProducerEpoch, ProducerId};
 use crate::layout::{self, HEADER_BYTES, MAGIC_V2};
 use crate::{BatchError, Codec, Limits};
 
-/// Gives access to a batch's raw header fields and record bytes. Only the length and the magic are checked; use
-/// [`validate`](crate::validate) for the rest.
+/// Gives access to a batch's raw header fields and record bytes. Only the length and the magic are checked;
+/// [`validate`](crate::validate) does the full validation.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchView<'a> {
     header: &'a [u8; HEADER_BYTES],
@@ -140,17 +140,18 @@ impl<'a> BatchView<'a> {
             return Err(BatchError::Crc { stored, computed });
         }
         let codec = self.check_attributes(allow_transactional)?;
-        let count = self.records_count();
-        let event_count = u32::try_from(count).ok().filter(|n| *n > 0).ok_or(BatchError::Empty(count))?;
+        let declared_count = self.records_count();
+        let event_count =
+            u32::try_from(declared_count).ok().filter(|n| *n > 0).ok_or(BatchError::Empty(declared_count))?;
         if event_count as usize > limits.events {
             return Err(BatchError::TooManyEvents { events: event_count as usize, limit: limits.events });
         }
-        if self.last_offset_delta() != count - 1 {
+        if self.last_offset_delta() != declared_count - 1 {
             return Err(BatchError::LastOffsetDelta { delta: self.last_offset_delta(), events: event_count });
         }
         // The last offset must be valid too, or computing it would overflow.
         let base_offset = i64::from_be_bytes(self.field_at(layout::BASE_OFFSET));
-        if base_offset < 0 || base_offset.checked_add(i64::from(count)).is_none() {
+        if base_offset < 0 || base_offset.checked_add(i64::from(declared_count)).is_none() {
             return Err(BatchError::BaseOffset(base_offset));
         }
         if !(0..=crate::MAX_TIMESTAMP).contains(&self.base_timestamp()) {

@@ -33,15 +33,15 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 /// # Errors
 /// Fails if the bytes are in neither encoding.
 pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
-    let utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
+    let decode_utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
         let code_units: Vec<u16> = pairs.iter().copied().map(to_code_unit).collect();
         String::from_utf16(&code_units).ok().filter(|_| rest.is_empty())
     };
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8(rest.to_vec()).ok(),
-        [0xff, 0xfe, rest @ ..] | rest @ [1..=0x7f, 0, ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] | rest @ [0, 1..=0x7f, ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] | rest @ [1..=0x7f, 0, ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] | rest @ [0, 1..=0x7f, ..] => decode_utf16(rest, u16::from_be_bytes),
         _ => String::from_utf8(bytes.to_vec()).ok(),
     };
     text.ok_or_else(|| {
@@ -54,7 +54,7 @@ pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
 ///
 /// # Errors
 /// Any I/O error.
-pub fn replace(path: &Path, bytes: &[u8], readers: ReadAccess) -> io::Result<()> {
+pub fn replace_atomically(path: &Path, bytes: &[u8], readers: ReadAccess) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".part");
     // Remove any temporary file left by a crash instead of reusing it, because other users may be able to read it.
@@ -99,20 +99,20 @@ mod tests {
 
     #[test]
     fn decodes_utf8_and_utf16_with_or_without_bom() {
-        let expected = "port = 1 # für alle\r\n";
-        let utf16 = |bom: &[u8], bytes: fn(u16) -> [u8; 2]| {
-            [bom, &expected.encode_utf16().flat_map(bytes).collect::<Vec<u8>>()].concat()
+        let expected_text = "port = 1 # für alle\r\n";
+        let decode_utf16 = |bom: &[u8], bytes: fn(u16) -> [u8; 2]| {
+            [bom, &expected_text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>()].concat()
         };
-        let encodings = [
-            expected.as_bytes().to_vec(),
-            [b"\xef\xbb\xbf", expected.as_bytes()].concat(),
-            utf16(b"\xff\xfe", u16::to_le_bytes),
-            utf16(b"", u16::to_le_bytes),
-            utf16(b"\xfe\xff", u16::to_be_bytes),
-            utf16(b"", u16::to_be_bytes),
+        let encoded_texts = [
+            expected_text.as_bytes().to_vec(),
+            [b"\xef\xbb\xbf", expected_text.as_bytes()].concat(),
+            decode_utf16(b"\xff\xfe", u16::to_le_bytes),
+            decode_utf16(b"", u16::to_le_bytes),
+            decode_utf16(b"\xfe\xff", u16::to_be_bytes),
+            decode_utf16(b"", u16::to_be_bytes),
         ];
-        for bytes in encodings {
-            assert_eq!(decode_text(&bytes).unwrap(), expected);
+        for bytes in encoded_texts {
+            assert_eq!(decode_text(&bytes).unwrap(), expected_text);
         }
         assert_eq!(decode_text(b"").unwrap(), "");
         assert!(
@@ -131,12 +131,12 @@ mod tests {
         fs::write(&temp_path, "older").unwrap();
         fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o666)).unwrap();
         for text in ["one", "two"] {
-            replace(&path, text.as_bytes(), ReadAccess::Owner).unwrap();
+            replace_atomically(&path, text.as_bytes(), ReadAccess::Owner).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), text);
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
         assert!(!temp_path.exists());
-        replace(&path, b"public", ReadAccess::SystemDefault).unwrap();
+        replace_atomically(&path, b"public", ReadAccess::SystemDefault).unwrap();
         assert_ne!(fs::metadata(&path).unwrap().permissions().mode() & 0o444, 0o400);
     }
 }

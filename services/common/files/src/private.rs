@@ -17,16 +17,17 @@ use std::path::Path;
 pub fn exposed_mode(file: &File, path: &Path) -> io::Result<Option<u32>> {
     use std::os::unix::fs::MetadataExt as _;
     let metadata = file.metadata()?;
-    let mode = metadata.mode() & 0o777;
+    let permission_bits = metadata.mode() & 0o777;
     let forbidden_mode_bits = if metadata.uid() == 0 { 0o037 } else { 0o077 };
-    let is_private = mode & forbidden_mode_bits == 0 || (mode & 0o022 == 0 && is_in_kubernetes_volume(path));
-    Ok((!is_private).then_some(mode))
+    let is_private = permission_bits & forbidden_mode_bits == 0
+        || (permission_bits & 0o022 == 0 && is_in_kubernetes_volume(path));
+    Ok((!is_private).then_some(permission_bits))
 }
 
-/// Always `None`: this system has no Unix permissions.
+/// Returns `None`, because this system has no Unix permissions.
 ///
 /// # Errors
-/// None.
+/// Never fails.
 #[cfg(not(unix))]
 pub fn exposed_mode(_: &File, _: &Path) -> io::Result<Option<u32>> {
     Ok(None)
@@ -61,9 +62,9 @@ mod tests {
         let key_path = dir.path().join("key");
         fs::write(&key_path, "secret").unwrap();
         let is_root = fs::metadata(&key_path).unwrap().uid() == 0;
-        let accepted =
+        let is_safe_per_mode =
             [0o600, 0o400, 0o440, 0o640, 0o660, 0o644].map(|mode| is_safe_with_mode(&key_path, mode));
-        assert_eq!(accepted, [true, true, is_root, is_root, false, false]);
+        assert_eq!(is_safe_per_mode, [true, true, is_root, is_root, false, false]);
     }
 
     #[test]
@@ -74,7 +75,7 @@ mod tests {
         fs::write(volume.join(data_dir).join("key"), "secret").unwrap();
         symlink(data_dir, volume.join("..data")).unwrap();
         symlink("..data/key", volume.join("key")).unwrap();
-        let accepted = [0o644, 0o440, 0o666].map(|mode| is_safe_with_mode(&volume.join("key"), mode));
-        assert_eq!(accepted, [true, true, false]);
+        let is_safe_per_mode = [0o644, 0o440, 0o666].map(|mode| is_safe_with_mode(&volume.join("key"), mode));
+        assert_eq!(is_safe_per_mode, [true, true, false]);
     }
 }

@@ -39,9 +39,9 @@ fn has_recyclable_record(mut block: &[u8]) -> bool {
         if RECYCLABLE_RECORD_TYPES.contains(&record_type) {
             return true;
         }
-        let length = usize::from(u16::from_le_bytes([length_low, length_high]));
-        match block.get(RECORD_HEADER_BYTES + length..) {
-            Some(rest) if (record_type, length) != (0, 0) => block = rest,
+        let record_len = usize::from(u16::from_le_bytes([length_low, length_high]));
+        match block.get(RECORD_HEADER_BYTES + record_len..) {
+            Some(rest) if (record_type, record_len) != (0, 0) => block = rest,
             _ => return false,
         }
     }
@@ -53,21 +53,21 @@ mod tests {
     use super::*;
 
     fn encode_log_record(record_type: u8, bytes: &[u8]) -> Vec<u8> {
-        let length = (bytes.len() as u16).to_le_bytes();
-        [&[9, 9, 9, 9, length[0], length[1], record_type][..], bytes].concat()
+        let record_len = (bytes.len() as u16).to_le_bytes();
+        [&[9, 9, 9, 9, record_len[0], record_len[1], record_type][..], bytes].concat()
     }
 
     #[test]
     fn detects_record_that_would_hang_rocksdb() {
         let dir = tempfile::tempdir().unwrap();
-        let write = |name: &str, bytes: &[u8]| fs::write(dir.path().join(name), bytes).unwrap();
+        let write_file = |name: &str, bytes: &[u8]| fs::write(dir.path().join(name), bytes).unwrap();
         let valid_log =
             [encode_log_record(1, b"abc"), encode_log_record(2, &[5; 40]), encode_log_record(4, b"")]
                 .concat();
-        write("MANIFEST-000004", &valid_log);
-        write("000007.log", &[&valid_log[..], &[0; 100]].concat());
-        write("000008.log", &[&valid_log[..], &valid_log[..20]].concat());
-        write("000009.sst", &encode_log_record(5, b""));
+        write_file("MANIFEST-000004", &valid_log);
+        write_file("000007.log", &[&valid_log[..], &[0; 100]].concat());
+        write_file("000008.log", &[&valid_log[..], &valid_log[..20]].concat());
+        write_file("000009.sst", &encode_log_record(5, b""));
         assert_eq!(find_hanging_rocks_log(dir.path()).unwrap(), None);
         // Put the damage in the second block, as a complete record with one flipped type bit.
         let padding_bytes = LOG_BLOCK_BYTES - valid_log.len() - RECORD_HEADER_BYTES;
@@ -78,7 +78,7 @@ mod tests {
             &encode_log_record(1 ^ 4, b"abc"),
         ]
         .concat();
-        write("000010.log", &blocks);
+        write_file("000010.log", &blocks);
         assert_eq!(find_hanging_rocks_log(dir.path()).unwrap(), Some(dir.path().join("000010.log")));
     }
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use meridian_files::{ReadAccess, replace};
+use meridian_files::{ReadAccess, replace_atomically};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SanType, SerialNumber,
@@ -41,7 +41,7 @@ impl Validity {
 
 /// The subject of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum CertificateSubject {
     /// A node, which presents the certificate to other nodes as both client and server.
     Node(NodeName),
     /// The client and admin listeners of nodes, identified by their host names and IP addresses.
@@ -70,7 +70,7 @@ impl IssuedCertificate {
             (&key, &self.key, ReadAccess::Owner),
             (&certificate, &self.certificate, ReadAccess::SystemDefault),
         ] {
-            replace(file, text.as_bytes(), readers)
+            replace_atomically(file, text.as_bytes(), readers)
                 .map_err(|error| TlsError::Other(format!("cannot write {}: {error}", file.display())))?;
         }
         Ok(TlsFiles { certificate: Some(certificate), key: Some(key), ..TlsFiles::default() })
@@ -78,7 +78,7 @@ impl IssuedCertificate {
 }
 
 /// A certificate authority. Its key can sign a certificate for anyone, so keep it off the nodes.
-pub struct Authority {
+pub struct CertificateAuthority {
     certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
     trust_domain: String,
@@ -98,7 +98,7 @@ fn base_params(name: &str, validity: Validity) -> CertificateParams {
     params
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a CA that issues SPIFFE IDs in `trust_domain`, such as `example.com`.
     ///
     /// # Errors
@@ -130,32 +130,37 @@ impl Authority {
     /// # Errors
     /// Fails if a file is missing, accessible to other users, invalid, or not that of a CA.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let malformed = |file: &Path, reason: String| TlsError::Malformed { file: file.to_owned(), reason };
-        let text = files::read(certificate)?;
-        let chain = files::parse_certificates(certificate, &text)?;
-        let names = CertificateNames::from_der(&chain[0]).map_err(|reason| malformed(certificate, reason))?;
+        let malformed_error =
+            |file: &Path, reason: String| TlsError::Malformed { file: file.to_owned(), reason };
+        let certificate_pem_bytes = files::read(certificate)?;
+        let chain = files::parse_certificates(certificate, &certificate_pem_bytes)?;
+        let names =
+            CertificateNames::from_der(&chain[0]).map_err(|reason| malformed_error(certificate, reason))?;
         let trust_domain = names.uris.iter().find_map(|uri| uri.strip_prefix("spiffe://"));
-        let trust_domain = trust_domain
-            .ok_or_else(|| malformed(certificate, "is not a CA created by `meridian pki init`".to_owned()))?;
+        let trust_domain = trust_domain.ok_or_else(|| {
+            malformed_error(certificate, "is not a CA created by `meridian pki init`".to_owned())
+        })?;
         let private_key = files::read_private_key(key)?;
         let private_key = String::from_utf8_lossy(&private_key);
         let private_key =
-            KeyPair::from_pem(&private_key).map_err(|error| malformed(key, error.to_string()))?;
+            KeyPair::from_pem(&private_key).map_err(|error| malformed_error(key, error.to_string()))?;
         let issuer = Issuer::from_ca_cert_der(&chain[0], private_key)
-            .map_err(|error| malformed(certificate, error.to_string()))?;
+            .map_err(|error| malformed_error(certificate, error.to_string()))?;
         if issuer.key_usages().is_empty() {
-            return Err(malformed(
+            return Err(malformed_error(
                 certificate,
                 "is not allowed to sign certificates; use a CA certificate".to_owned(),
             ));
         }
-        let spki =
+        let public_key_info =
             x509_parser::parse_x509_certificate(&chain[0]).map(|(_, entry)| entry.public_key().raw.to_vec());
-        if spki.ok().as_deref() != Some(&rcgen::PublicKeyData::subject_public_key_info(issuer.key())[..]) {
+        if public_key_info.ok().as_deref()
+            != Some(&rcgen::PublicKeyData::subject_public_key_info(issuer.key())[..])
+        {
             return Err(TlsError::KeyMismatch { key: key.to_owned(), certificate: certificate.to_owned() });
         }
         Ok(Self {
-            certificate_pem: String::from_utf8_lossy(&text).into_owned(),
+            certificate_pem: String::from_utf8_lossy(&certificate_pem_bytes).into_owned(),
             issuer,
             trust_domain: trust_domain.to_owned(),
             validity: Validity { not_before: names.not_before, not_after: names.not_after },
@@ -179,7 +184,11 @@ impl Authority {
     ///
     /// # Errors
     /// Fails if the CA is expired or not yet valid, or if a name is invalid for a certificate.
-    pub fn issue(&self, subject: &Subject, validity: Validity) -> Result<IssuedCertificate, TlsError> {
+    pub fn issue(
+        &self,
+        subject: &CertificateSubject,
+        validity: Validity,
+    ) -> Result<IssuedCertificate, TlsError> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         let (Validity { not_before, not_after }, now) = (self.validity, SystemTime::now());
         if !(not_before..=not_after).contains(&now) {
@@ -187,11 +196,11 @@ impl Authority {
         }
         let validity = Validity { not_after: validity.not_after.min(not_after), ..validity };
         let (common_name, alt_names, key_usages) = match subject {
-            Subject::Node(node) => {
+            CertificateSubject::Node(node) => {
                 let names = vec![uri_san(&node.spiffe_id(&self.trust_domain))?, dns_san(&node.dns_name())?];
                 (format!("node:{}", node.node), names, vec![ServerAuth, ClientAuth])
             }
-            Subject::Server(hosts) => {
+            CertificateSubject::Server(hosts) => {
                 let first_host = hosts.first().ok_or_else(|| {
                     TlsError::Other("a server certificate needs a host name or an IP address".to_owned())
                 })?;
@@ -202,8 +211,8 @@ impl Authority {
                 (first_host.clone(), names.collect::<Result<_, _>>()?, vec![ServerAuth])
             }
             // User certificates have no SPIFFE ID, because user names may contain `@`, which SPIFFE forbids.
-            Subject::User(name) => (format!("user:{name}"), Vec::new(), vec![ClientAuth]),
-            Subject::Service(name) => {
+            CertificateSubject::User(name) => (format!("user:{name}"), Vec::new(), vec![ClientAuth]),
+            CertificateSubject::Service(name) => {
                 let id = uri_san(&format!("spiffe://{}/service/{name}", self.trust_domain))?;
                 (format!("service:{name}"), vec![id], vec![ClientAuth])
             }
@@ -229,14 +238,15 @@ impl Authority {
     /// Whether a certificate names this CA as its issuer.
     ///
     /// # Errors
-    /// The file cannot be read, or has no certificate in it.
+    /// Fails if the file cannot be read or contains no certificate.
     pub fn has_issued(&self, certificate: &Path) -> Result<bool, TlsError> {
         let leaf = files::parse_certificates(certificate, &files::read(certificate)?)?;
         let ca = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())
             .map_err(|error| TlsError::Other(error.to_string()))?;
-        let malformed = |reason: String| TlsError::Malformed { file: certificate.to_owned(), reason };
-        let (_, leaf) = parse_x509_certificate(&leaf[0]).map_err(|error| malformed(error.to_string()))?;
-        let (_, ca) = parse_x509_certificate(&ca).map_err(|error| malformed(error.to_string()))?;
+        let malformed_error = |reason: String| TlsError::Malformed { file: certificate.to_owned(), reason };
+        let (_, leaf) =
+            parse_x509_certificate(&leaf[0]).map_err(|error| malformed_error(error.to_string()))?;
+        let (_, ca) = parse_x509_certificate(&ca).map_err(|error| malformed_error(error.to_string()))?;
         Ok(leaf.issuer().as_raw() == ca.subject().as_raw())
     }
 
@@ -288,10 +298,11 @@ struct RevocationList {
 
 impl RevocationList {
     fn read(list: &str) -> Result<Self, TlsError> {
-        let invalid = |reason: String| TlsError::Other(format!("invalid revocation list: {reason}"));
+        let invalid_list_error =
+            |reason: String| TlsError::Other(format!("invalid revocation list: {reason}"));
         let list = CertificateRevocationListDer::from_pem_slice(list.as_bytes())
-            .map_err(|error| invalid(error.to_string()))?;
-        let (_, list) = parse_x509_crl(&list).map_err(|error| invalid(error.to_string()))?;
+            .map_err(|error| invalid_list_error(error.to_string()))?;
+        let (_, list) = parse_x509_crl(&list).map_err(|error| invalid_list_error(error.to_string()))?;
         let revoked = list.iter_revoked_certificates();
         Ok(Self {
             entries: revoked
@@ -302,18 +313,18 @@ impl RevocationList {
     }
 }
 
-fn uri_san(text: &str) -> Result<SanType, TlsError> {
-    text.try_into().map(SanType::URI).map_err(|_| invalid_name(text))
+fn uri_san(uri: &str) -> Result<SanType, TlsError> {
+    uri.try_into().map(SanType::URI).map_err(|_| invalid_name_error(uri))
 }
 
-fn dns_san(text: &str) -> Result<SanType, TlsError> {
+fn dns_san(dns_name: &str) -> Result<SanType, TlsError> {
     let is_allowed_char = |byte: u8| byte.is_ascii_alphanumeric() || b".-_*".contains(&byte);
-    if text.is_empty() || !text.bytes().all(is_allowed_char) {
-        return Err(invalid_name(text));
+    if dns_name.is_empty() || !dns_name.bytes().all(is_allowed_char) {
+        return Err(invalid_name_error(dns_name));
     }
-    text.try_into().map(SanType::DnsName).map_err(|_| invalid_name(text))
+    dns_name.try_into().map(SanType::DnsName).map_err(|_| invalid_name_error(dns_name))
 }
 
-fn invalid_name(text: &str) -> TlsError {
-    TlsError::Other(format!("{text:?} is not a valid name for a certificate"))
+fn invalid_name_error(name: &str) -> TlsError {
+    TlsError::Other(format!("{name:?} is not a valid name for a certificate"))
 }

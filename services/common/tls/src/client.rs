@@ -16,7 +16,7 @@ use crate::node_name::NodeName;
 use crate::read_ahead::ReadAhead;
 use crate::store::{CertificateStore, TlsRole};
 use crate::stream::MaybeTlsStream;
-use crate::trust::{ExpectedPeer, PeerCertificate, Verifier};
+use crate::trust::{ExpectedPeer, PeerCertificate, PeerVerifier};
 use crate::verification::{AnyHostVerifier, Verification};
 
 /// Before a handshake, the certificate files are checked for changes if the last check is older than this.
@@ -92,7 +92,7 @@ impl ClientTls {
         let store = &self.store;
         store.refresh_if_older(RELOAD_INTERVAL);
         store.check_local_validity()?;
-        let loaded_config = store.current();
+        let loaded_config = store.current_config();
         let (Some(config), Some(trust)) = (&loaded_config.client_config, &loaded_config.trust) else {
             return Err(TlsError::NoAuthority);
         };
@@ -107,13 +107,14 @@ impl ClientTls {
                 let name = ServerName::try_from(node.dns_name())
                     .map_err(|_| invalid_host_error(&node.dns_name()))?;
                 let expected_peer = ExpectedPeer::Node(*node);
-                let verifier = Verifier { trust: trust.clone(), expected_peer: Some(expected_peer.clone()) };
+                let verifier =
+                    PeerVerifier { trust: trust.clone(), expected_peer: Some(expected_peer.clone()) };
                 let mut config = ClientConfig::clone(config);
                 config.dangerous().set_certificate_verifier(Arc::new(verifier));
                 (Arc::new(config), name, expected_peer)
             }
         };
-        let ca = store.files.ca.as_deref();
+        let ca_file = store.files.ca.as_deref();
         let config = if let Some(protocol) = self.alpn_protocol {
             let mut config = ClientConfig::clone(&config);
             config.alpn_protocols = vec![protocol.to_vec()];
@@ -125,14 +126,15 @@ impl ClientTls {
         } else {
             config
         };
-        let connection_error = |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Server, ca);
-        let start = Instant::now();
+        let connection_error =
+            |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Server, ca_file);
+        let handshake_start = Instant::now();
         let handshake_result = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
         let mut stream = handshake_result.map_err(connection_error)?;
         if store.files.certificate.is_some() {
-            // In TLS 1.3 the client finishes before the server has verified its certificate. Wait for a rejection now,
-            // because later it would look like any broken connection.
-            let read_timeout = 2 * start.elapsed() + FIRST_READ_TIMEOUT;
+            // In TLS 1.3, the handshake ends before the server has verified the client's certificate. Wait for a
+            // possible rejection now, because a later one would look like any broken connection.
+            let read_timeout = 2 * handshake_start.elapsed() + FIRST_READ_TIMEOUT;
             if let Ok(first_read) = timeout(read_timeout, stream.fill_buf()).await {
                 first_read.map_err(connection_error)?;
             }

@@ -247,7 +247,7 @@ pub enum TlsError {
     /// The server does not speak TLS.
     #[error("the port responded in plaintext, not TLS; connect without TLS (http://), or use another port")]
     PlaintextResponse,
-    /// The remote side sent an alert that rejects the local certificate, or its absence.
+    /// The remote side sent a TLS alert because the local certificate is unacceptable or missing.
     #[error("the remote side refused the connection: {reason}")]
     CertificateRefused {
         /// The meaning of the alert, and a remedy.
@@ -289,10 +289,10 @@ fn system_time(time: UnixTime) -> SystemTime {
 impl TlsError {
     /// Converts a connection's I/O error. `owner` is the remote side, and `ca_file` holds the trusted CAs.
     pub(crate) fn from_io(error: &io::Error, owner: &CertificateOwner, ca_file: Option<&Path>) -> Self {
-        let inner = error
-            .get_ref()
-            .map(|inner| (inner.downcast_ref::<Self>(), inner.downcast_ref::<rustls::Error>()));
-        match inner {
+        let wrapped_error = error.get_ref().map(|wrapped_error| {
+            (wrapped_error.downcast_ref::<Self>(), wrapped_error.downcast_ref::<rustls::Error>())
+        });
+        match wrapped_error {
             Some((Some(tls_error), _)) => tls_error.clone(),
             Some((_, Some(tls))) => Self::from_rustls(tls, owner, ca_file),
             _ if error.kind() == io::ErrorKind::UnexpectedEof => Self::ConnectionClosed,

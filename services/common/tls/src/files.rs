@@ -37,12 +37,12 @@ impl TlsFiles {
         if let (Some(file), None) | (None, Some(file)) = (&self.certificate, &self.key) {
             return Err(TlsError::IncompleteKeyPair { file: file.clone() });
         }
-        let read = |file: &Option<PathBuf>| file.as_deref().map_or(Ok(Vec::new()), read);
+        let read_if_configured = |file: &Option<PathBuf>| file.as_deref().map_or(Ok(Vec::new()), read);
         Ok(FileContents {
-            certificate: read(&self.certificate)?,
+            certificate: read_if_configured(&self.certificate)?,
             key: self.key.as_deref().map_or(Ok(Vec::new()), read_private_key)?,
-            ca: read(&self.ca)?,
-            crl: read(&self.crl)?,
+            ca: read_if_configured(&self.ca)?,
+            crl: read_if_configured(&self.crl)?,
         })
     }
 }
@@ -68,41 +68,52 @@ pub(crate) fn read_private_key(key_path: &Path) -> Result<Vec<u8>, TlsError> {
     {
         return Err(TlsError::KeyExposed { key: key_path.to_owned(), mode });
     }
-    let mut text = Vec::new();
-    file.read_to_end(&mut text).map_err(|error| read_error(key_path, &error))?;
-    let text = normalise_encoding(text);
+    let mut pem_bytes = Vec::new();
+    file.read_to_end(&mut pem_bytes).map_err(|error| read_error(key_path, &error))?;
+    let pem_bytes = normalise_encoding(pem_bytes);
     // Detect an encrypted key, in PKCS #8 or in OpenSSL's traditional format.
     let encryption_markers = ["BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED"];
-    if encryption_markers.iter().any(|marker| String::from_utf8_lossy(&text).contains(marker)) {
+    if encryption_markers.iter().any(|marker| String::from_utf8_lossy(&pem_bytes).contains(marker)) {
         return Err(TlsError::EncryptedKey { key: key_path.to_owned() });
     }
-    Ok(text)
+    Ok(pem_bytes)
 }
 
 /// Parses all certificates in a PEM file, and fails if there are none.
-pub(crate) fn parse_certificates(file: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let items: Vec<_> = parse_pem(file, text)?;
-    if items.is_empty() { Err(TlsError::NoCertificate { file: file.to_owned() }) } else { Ok(items) }
+pub(crate) fn parse_certificates(
+    file: &Path,
+    pem_bytes: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let parsed_items: Vec<_> = parse_pem(file, pem_bytes)?;
+    if parsed_items.is_empty() {
+        Err(TlsError::NoCertificate { file: file.to_owned() })
+    } else {
+        Ok(parsed_items)
+    }
 }
 
 /// Parses all revocation lists in a PEM file, and fails if there are none.
 pub(crate) fn parse_revocation_lists(
     file: &Path,
-    text: &[u8],
+    pem_bytes: &[u8],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    let items: Vec<_> = parse_pem(file, text)?;
-    if items.is_empty() { Err(TlsError::NoRevocationList { file: file.to_owned() }) } else { Ok(items) }
+    let parsed_items: Vec<_> = parse_pem(file, pem_bytes)?;
+    if parsed_items.is_empty() {
+        Err(TlsError::NoRevocationList { file: file.to_owned() })
+    } else {
+        Ok(parsed_items)
+    }
 }
 
-pub(crate) fn parse_private_key(file: &Path, text: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_slice(text).map_err(|error| match error {
+pub(crate) fn parse_private_key(file: &Path, pem_bytes: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
+    PrivateKeyDer::from_pem_slice(pem_bytes).map_err(|error| match error {
         pem::Error::NoItemsFound => TlsError::NoKey { file: file.to_owned() },
         error => malformed_pem_error(file, &error),
     })
 }
 
-fn parse_pem<T: PemObject>(file: &Path, text: &[u8]) -> Result<Vec<T>, TlsError> {
-    T::pem_slice_iter(text).collect::<Result<_, _>>().map_err(|error| malformed_pem_error(file, &error))
+fn parse_pem<T: PemObject>(file: &Path, pem_bytes: &[u8]) -> Result<Vec<T>, TlsError> {
+    T::pem_slice_iter(pem_bytes).collect::<Result<_, _>>().map_err(|error| malformed_pem_error(file, &error))
 }
 
 fn malformed_pem_error(file: &Path, error: &pem::Error) -> TlsError {

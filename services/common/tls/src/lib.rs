@@ -21,7 +21,7 @@ mod verification;
 #[cfg(test)]
 mod tests;
 
-pub use authority::{Authority, IssuedCertificate, Subject, Validity};
+pub use authority::{CertificateAuthority, CertificateSubject, IssuedCertificate, Validity};
 pub use client::{ClientTls, ServerIdentity};
 pub use error::{CertificateOwner, TlsError};
 pub use files::TlsFiles;
@@ -30,7 +30,7 @@ pub use names::CertificateNames;
 pub use node_name::NodeName;
 pub use probe::probe;
 pub use server::ServerTls;
-pub use store::{Audience, TlsStatus};
+pub use store::{ListenerAudience, TlsStatus};
 pub use stream::MaybeTlsStream;
 pub use trust::PeerCertificate;
 pub use verification::Verification;

@@ -36,15 +36,16 @@ impl CertificateNames {
     /// # Errors
     /// Fails if the file cannot be read or contains no certificate.
     pub fn from_file(file: &Path) -> Result<Self, TlsError> {
-        let text = files::read(file)?;
-        let chain = files::parse_certificates(file, &text)?;
+        let pem_bytes = files::read(file)?;
+        let chain = files::parse_certificates(file, &pem_bytes)?;
         Self::from_der(&chain[0]).map_err(|reason| TlsError::Malformed { file: file.to_owned(), reason })
     }
 
     /// Parses a DER certificate. The error describes what is malformed.
     pub(crate) fn from_der(certificate: &[u8]) -> Result<Self, String> {
-        let malformed = |error: &dyn fmt::Display| format!("the certificate is malformed: {error}");
-        let (_, certificate) = parse_x509_certificate(certificate).map_err(|error| malformed(&error))?;
+        let malformed_message = |error: &dyn fmt::Display| format!("the certificate is malformed: {error}");
+        let (_, certificate) =
+            parse_x509_certificate(certificate).map_err(|error| malformed_message(&error))?;
         let mut names = Self {
             uris: Vec::new(),
             dns_names: Vec::new(),
@@ -58,7 +59,7 @@ impl CertificateNames {
             not_before: system_time(certificate.validity().not_before),
             not_after: system_time(certificate.validity().not_after),
         };
-        let alt_names = certificate.subject_alternative_name().map_err(|error| malformed(&error))?;
+        let alt_names = certificate.subject_alternative_name().map_err(|error| malformed_message(&error))?;
         for name in alt_names.iter().flat_map(|extension| &extension.value.general_names) {
             match name {
                 GeneralName::URI(uri) => names.uris.push((*uri).to_owned()),
@@ -84,9 +85,12 @@ impl CertificateNames {
         }
         let name_from_uri = self.uris.iter().find_map(|uri| {
             let (_, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
-            let (kind, name) = path.rsplit_once('/')?;
-            let kind = kind.rsplit('/').next().filter(|kind| matches!(*kind, "service" | "user"))?;
-            (!name.is_empty()).then(|| format!("{kind}:{name}"))
+            let (principal_kind, name) = path.rsplit_once('/')?;
+            let principal_kind = principal_kind
+                .rsplit('/')
+                .next()
+                .filter(|principal_kind| matches!(*principal_kind, "service" | "user"))?;
+            (!name.is_empty()).then(|| format!("{principal_kind}:{name}"))
         });
         name_from_uri.or_else(|| self.common_name.clone())
     }
@@ -115,8 +119,8 @@ impl CertificateNames {
 
     /// Formats the serial number as colon-separated hex.
     pub fn serial_text(&self) -> String {
-        let bytes: Vec<String> = self.serial.iter().map(|byte| format!("{byte:02x}")).collect();
-        bytes.join(":")
+        let hex_bytes: Vec<String> = self.serial.iter().map(|byte| format!("{byte:02x}")).collect();
+        hex_bytes.join(":")
     }
 }
 
@@ -138,8 +142,8 @@ impl fmt::Display for CertificateNames {
 }
 
 fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    let ipv4_address = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    ipv4_address.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 fn system_time(time: ASN1Time) -> SystemTime {

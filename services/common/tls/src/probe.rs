@@ -60,8 +60,8 @@ impl ServerCertVerifier for AnyCaVerifier {
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let name_check = verify_server_name(&ParsedCertificate::try_from(end_entity)?, host);
-        name_check.map_err(|error| peer_port_error(end_entity, host).unwrap_or(error))?;
+        let name_check_result = verify_server_name(&ParsedCertificate::try_from(end_entity)?, host);
+        name_check_result.map_err(|error| peer_port_error(end_entity, host).unwrap_or(error))?;
         let names =
             CertificateNames::from_der(end_entity).map_err(|reason| TlsError::Other(reason).into_rustls())?;
         names

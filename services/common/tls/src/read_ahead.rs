@@ -1,5 +1,5 @@
-//! A read-ahead buffer for connections. A listener must peek at the first byte to detect the protocol, and TLS reads in
-//! 4 KiB pieces, which would otherwise each be a system call.
+//! A read-ahead buffer for connections. It lets a listener peek at the first byte to detect the protocol. It also saves
+//! system calls, because TLS reads only 4 KiB at a time.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -26,7 +26,7 @@ impl<IO> ReadAhead<IO> {
     }
 
     /// Stops reading ahead. Buffered bytes are still returned first.
-    pub fn into_direct(self) -> Self {
+    pub fn into_unbuffered(self) -> Self {
         Self { bypass_buffer: true, ..self }
     }
 
@@ -61,17 +61,17 @@ impl<IO: AsyncRead + Unpin> AsyncRead for ReadAhead<IO> {
             }
             this.buffer.clear();
             this.buffer.reserve(READ_AHEAD_BYTES);
-            let read = pin!(this.io.read_buf(&mut this.buffer)).poll(context);
-            if read.is_pending() {
+            let read_poll = pin!(this.io.read_buf(&mut this.buffer)).poll(context);
+            if read_poll.is_pending() {
                 // Free the buffer, so that an idle connection uses no memory.
                 this.buffer = Vec::new();
             }
-            ready!(read)?;
+            ready!(read_poll)?;
         }
         let unread = &this.buffer[this.consumed_bytes..];
-        let count = unread.len().min(buffer.remaining());
-        buffer.put_slice(&unread[..count]);
-        this.consumed_bytes += count;
+        let copy_len = unread.len().min(buffer.remaining());
+        buffer.put_slice(&unread[..copy_len]);
+        this.consumed_bytes += copy_len;
         Poll::Ready(Ok(()))
     }
 }

@@ -14,7 +14,7 @@ use crate::client::ClientTls;
 use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
 use crate::read_ahead::ReadAhead;
-use crate::store::{Audience, CertificateStore, TlsRole, TlsStatus};
+use crate::store::{CertificateStore, ListenerAudience, TlsRole, TlsStatus};
 use crate::stream::MaybeTlsStream;
 use crate::trust::PeerCertificate;
 
@@ -32,7 +32,7 @@ const TLS_HANDSHAKE_CONTENT_TYPE: u8 = 0x16;
 /// The server side of TLS for one listener. Clones share their state.
 #[derive(Clone)]
 pub struct ServerTls {
-    audience: Audience,
+    audience: ListenerAudience,
     store: Arc<CertificateStore>,
     allows_plaintext: bool,
 }
@@ -45,7 +45,11 @@ impl ServerTls {
     ///
     /// # Errors
     /// Fails if a file is missing, accessible to other users, or invalid.
-    pub fn read(audience: Audience, files: TlsFiles, allows_plaintext: bool) -> Result<Self, TlsError> {
+    pub fn read(
+        audience: ListenerAudience,
+        files: TlsFiles,
+        allows_plaintext: bool,
+    ) -> Result<Self, TlsError> {
         let store = Arc::new(CertificateStore::read(TlsRole::Listener(audience), files)?);
         store.warn_if_invalid();
         Ok(Self { audience, store, allows_plaintext })
@@ -55,12 +59,12 @@ impl ServerTls {
     ///
     /// # Errors
     /// Any problem that [`Self::read`] rejects or logs.
-    pub fn check(audience: Audience, files: TlsFiles) -> Result<(), TlsError> {
+    pub fn check(audience: ListenerAudience, files: TlsFiles) -> Result<(), TlsError> {
         CertificateStore::read(TlsRole::Listener(audience), files)?.check_local_certificate()
     }
 
     /// Creates a plaintext-only listener, which responds to TLS attempts with an explanation.
-    pub fn disabled(audience: Audience) -> Self {
+    pub fn disabled(audience: ListenerAudience) -> Self {
         Self {
             audience,
             store: Arc::new(CertificateStore::empty(TlsRole::Listener(audience))),
@@ -93,9 +97,10 @@ impl ServerTls {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let ca = self.store.files.ca.as_deref();
-        let connection_error = |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Client, ca);
-        let loaded_config = self.store.current();
+        let ca_file = self.store.files.ca.as_deref();
+        let connection_error =
+            |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Client, ca_file);
+        let loaded_config = self.store.current_config();
         let mut io = ReadAhead::new(io);
         let first_bytes = io.peek().await.map_err(connection_error)?;
         let speaks_tls =
@@ -106,8 +111,7 @@ impl ServerTls {
             (_, speaks_tls) => {
                 let error = if speaks_tls { TlsError::TlsOnPlainPort } else { TlsError::PlainText };
                 let response = plaintext_response(first_bytes, &error.to_string());
-                // Wait before responding, because HTTP/2 clients show the error only for requests that they have
-                // already sent.
+                // Delay the response, because an HTTP/2 client shows the error only if it has already sent a request.
                 sleep(MISMATCH_RESPONSE_DELAY).await;
                 let _ = io.write_all(&response).await;
                 drain_and_close(io).await;
@@ -131,7 +135,7 @@ impl ServerTls {
         {
             // A resumed session reuses an earlier verification, but the certificate may have expired since.
             let result = certificate.check_uncached(trust);
-            result.map_err(|error| TlsError::from_rustls(&error, &CertificateOwner::Client, ca))?;
+            result.map_err(|error| TlsError::from_rustls(&error, &CertificateOwner::Client, ca_file))?;
         }
         let stream = TlsStream::Server(stream);
         Ok(MaybeTlsStream::tls(stream, self.store.clone(), CertificateOwner::Client, certificate))
@@ -143,7 +147,7 @@ impl ServerTls {
     /// # Errors
     /// Fails if the certificate has expired or was revoked, or its CA was removed.
     pub fn recheck_certificate(&self, certificate: &PeerCertificate) -> Result<(), TlsError> {
-        let loaded_config = self.store.current();
+        let loaded_config = self.store.current_config();
         let Some(trust) = &loaded_config.trust else { return Ok(()) };
         let result = certificate.check(trust);
         result.map_err(|error| {
@@ -172,12 +176,12 @@ impl ServerTls {
         }
         loop {
             let store = self.store.clone();
-            let reload = move || {
+            let reload_and_warn = move || {
                 // `refresh` logs its own errors.
                 let _ = store.refresh();
                 store.warn_if_expiring();
             };
-            let _ = tokio::task::spawn_blocking(reload).await;
+            let _ = tokio::task::spawn_blocking(reload_and_warn).await;
             tokio::time::sleep(RELOAD_INTERVAL).await;
         }
     }
@@ -201,33 +205,34 @@ impl ServerTls {
 
 /// Builds a plaintext error response for a client that uses the wrong protocol: HTTP/2 if `first_bytes` is its preface,
 /// otherwise HTTP/1.1. A TLS client reports either as a protocol error.
-fn plaintext_response(first_bytes: &[u8], text: &str) -> Vec<u8> {
+fn plaintext_response(first_bytes: &[u8], error_message: &str) -> Vec<u8> {
     // Send nothing to Kafka clients, which start with a zero byte. They would read "HTTP" as a length, and Java
     // clients would run out of memory.
     if first_bytes.starts_with(&[0]) {
         return Vec::new();
     }
     if !first_bytes.starts_with(b"PRI ") {
-        let length = text.len() + 1;
+        let payload_len = error_message.len() + 1;
         return format!(
-            "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{text}\n"
+            "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: {payload_len}\r\nConnection: close\r\n\r\n{error_message}\n"
         )
         .into_bytes();
     }
-    // RFC 9113: an empty SETTINGS frame, and GOAWAY with INADEQUATE_SECURITY and a text.
-    let length = u32::try_from(8 + text.len()).unwrap_or(8).to_be_bytes();
+    // Build the HTTP/2 response (RFC 9113): an empty SETTINGS frame, then GOAWAY with INADEQUATE_SECURITY and the
+    // error message.
+    let payload_len = u32::try_from(8 + error_message.len()).unwrap_or(8).to_be_bytes();
     let mut response = vec![0, 0, 0, 4, 0, 0, 0, 0, 0];
-    response.extend_from_slice(&length[1..]);
+    response.extend_from_slice(&payload_len[1..]);
     response.extend_from_slice(&[7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x0c]);
-    response.extend_from_slice(text.as_bytes());
+    response.extend_from_slice(error_message.as_bytes());
     response
 }
 
 async fn drain_and_close<IO: AsyncRead + AsyncWrite + Unpin>(mut io: ReadAhead<IO>) {
-    let drain = async {
+    let drain_future = async {
         let _ = io.shutdown().await;
         let mut scratch = [0; 4096];
         while matches!(io.read(&mut scratch).await, Ok(1..)) {}
     };
-    let _ = timeout(LINGER_TIMEOUT, drain).await;
+    let _ = timeout(LINGER_TIMEOUT, drain_future).await;
 }

@@ -24,7 +24,7 @@ use crate::error::{CertificateOwner, TlsError};
 use crate::files::{self, FileContents, TlsFiles};
 use crate::names::CertificateNames;
 use crate::node_name::NodeName;
-use crate::trust::{ExpectedPeer, TrustStore, Verifier, provider};
+use crate::trust::{ExpectedPeer, PeerVerifier, TrustStore, provider};
 
 static TLS13_ONLY: [&SupportedProtocolVersion; 1] = [&TLS13];
 /// The minimum interval between log messages for the same rejection.
@@ -36,7 +36,7 @@ const PEER_REJECTION_TTL: Duration = Duration::from_secs(60);
 
 /// The kind of client that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Audience {
+pub enum ListenerAudience {
     /// Applications and users. They may present a certificate, but not a node's.
     Clients,
     /// The other nodes of the cluster. Each must present a certificate, and the local certificate must name this node.
@@ -45,7 +45,7 @@ pub enum Audience {
     Operators,
 }
 
-impl Audience {
+impl ListenerAudience {
     /// Returns the listener's name in `node.toml`.
     pub(crate) fn listener_name(self) -> &'static str {
         match self {
@@ -80,7 +80,7 @@ impl Audience {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TlsRole {
     /// Accepting connections. Nodes also dial their peers with the same files.
-    Listener(Audience),
+    Listener(ListenerAudience),
     /// Dialling only.
     Client,
 }
@@ -147,9 +147,9 @@ struct ReloadState {
 
 impl CertificateStore {
     pub fn read(role: TlsRole, files: TlsFiles) -> Result<Self, TlsError> {
-        let active = files.read_contents()?;
-        let loaded = load_config(role, &files, &active, 1)?;
-        Ok(Self::new(role, files, active, loaded))
+        let active_contents = files.read_contents()?;
+        let loaded_config = load_config(role, &files, &active_contents, 1)?;
+        Ok(Self::new(role, files, active_contents, loaded_config))
     }
 
     /// Creates a store without files.
@@ -185,7 +185,7 @@ impl CertificateStore {
         }
     }
 
-    pub fn current(&self) -> Arc<LoadedConfig> {
+    pub fn current_config(&self) -> Arc<LoadedConfig> {
         self.loaded_config.load_full()
     }
 
@@ -199,10 +199,11 @@ impl CertificateStore {
             return Ok(false);
         }
         let loaded = latest_contents.clone().and_then(|contents| {
-            let same_trust = contents.ca == reload_state.active_contents.ca
+            let is_trust_unchanged = contents.ca == reload_state.active_contents.ca
                 && contents.crl == reload_state.active_contents.crl;
-            let generation = self.loaded_config.load().trust_generation + u64::from(!same_trust);
-            Ok((load_config(self.role, &self.files, &contents, generation)?, contents))
+            let trust_generation =
+                self.loaded_config.load().trust_generation + u64::from(!is_trust_unchanged);
+            Ok((load_config(self.role, &self.files, &contents, trust_generation)?, contents))
         });
         let error = match loaded {
             Ok((loaded, contents)) => {
@@ -315,7 +316,7 @@ impl CertificateStore {
         {
             return Err(TlsError::AuthorityAsLeaf { owner: CertificateOwner::Local(file.clone()) });
         }
-        let (TlsRole::Listener(Audience::Nodes(local_node)), Some(local), Some(trust), Some(file)) =
+        let (TlsRole::Listener(ListenerAudience::Nodes(local_node)), Some(local), Some(trust), Some(file)) =
             (self.role, &loaded_config.local_certificate, &loaded_config.trust, &self.files.certificate)
         else {
             return Ok(());
@@ -375,7 +376,9 @@ fn load_config(
         _ => None,
     };
     let trust = match role {
-        TlsRole::Listener(Audience::Nodes(_)) if local_certificate.is_some() && files.ca.is_none() => {
+        TlsRole::Listener(ListenerAudience::Nodes(_))
+            if local_certificate.is_some() && files.ca.is_none() =>
+        {
             return Err(TlsError::NoAuthority);
         }
         TlsRole::Listener(_) if files.ca.is_none() => None,
@@ -383,7 +386,7 @@ fn load_config(
             Some(Arc::new(TrustStore::read(files, contents, trust_generation)?))
         }
     };
-    if let (TlsRole::Listener(Audience::Nodes(local_node)), Some(LocalCertificate { names, .. })) =
+    if let (TlsRole::Listener(ListenerAudience::Nodes(local_node)), Some(LocalCertificate { names, .. })) =
         (role, &local_certificate)
         && names.node() != Some(local_node)
     {
@@ -399,7 +402,7 @@ fn load_config(
         (TlsRole::Client, Some(trust)) => Some(client_config(key, trust, Resumption::default())?),
         // Disable resumption: a resumed session is not verified again, so a new node at the same address would pass as
         // the previous one.
-        (TlsRole::Listener(Audience::Nodes(_)), Some(trust)) => {
+        (TlsRole::Listener(ListenerAudience::Nodes(_)), Some(trust)) => {
             Some(client_config(key, trust, Resumption::disabled())?)
         }
         _ => None,
@@ -451,7 +454,7 @@ fn other_error(error: rustls::Error) -> TlsError {
 }
 
 fn server_config(
-    audience: Audience,
+    audience: ListenerAudience,
     key: &Arc<CertifiedKey>,
     trust: Option<&Arc<TrustStore>>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
@@ -460,14 +463,15 @@ fn server_config(
         .map_err(other_error)?;
     let builder = match trust {
         Some(trust) => {
-            let verifier = Verifier { trust: trust.clone(), expected_peer: Some(audience.expected_peer()) };
+            let verifier =
+                PeerVerifier { trust: trust.clone(), expected_peer: Some(audience.expected_peer()) };
             builder.with_client_cert_verifier(Arc::new(verifier))
         }
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
     config.alpn_protocols = audience.alpn_protocols();
-    if matches!(audience, Audience::Nodes(_)) {
+    if matches!(audience, ListenerAudience::Nodes(_)) {
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     } else {
@@ -481,7 +485,7 @@ fn client_config(
     trust: &Arc<TrustStore>,
     resumption: Resumption,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let verifier = Verifier { trust: trust.clone(), expected_peer: None };
+    let verifier = PeerVerifier { trust: trust.clone(), expected_peer: None };
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(ALL_VERSIONS)
         .map_err(other_error)?

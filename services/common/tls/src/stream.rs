@@ -44,7 +44,7 @@ impl<IO> MaybeTlsStream<IO> {
     }
 
     pub(crate) fn plain_buffered(io: ReadAhead<IO>) -> Self {
-        Self { io: Inner::Plain(io.into_direct()), certificate_watch: None }
+        Self { io: Inner::Plain(io.into_unbuffered()), certificate_watch: None }
     }
 
     pub(crate) fn tls(
@@ -99,7 +99,7 @@ impl<IO> MaybeTlsStream<IO> {
             return Ok(());
         };
         while watch.next_check.as_mut().poll(context).is_ready() {
-            let loaded_config = store.current();
+            let loaded_config = store.current_config();
             let result = match &loaded_config.trust {
                 Some(trust) => watch.certificate.check(trust),
                 None => Ok(()),
@@ -169,8 +169,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for MaybeTlsStream<IO> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.poll_certificate_recheck(context)?;
-        let read = ready!(either!(this, stream => stream.poll_read(context, buffer)));
-        Poll::Ready(read.map_err(|error| this.translate_error(error)))
+        let read_result = ready!(either!(this, stream => stream.poll_read(context, buffer)));
+        Poll::Ready(read_result.map_err(|error| this.translate_error(error)))
     }
 }
 
@@ -179,8 +179,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
         let this = self.get_mut();
         // Recheck the certificate on writes too, because a connection that is blocked on writing may never be read.
         this.poll_certificate_recheck(context)?;
-        let written = ready!(either!(this, stream => stream.poll_write(context, bytes)));
-        Poll::Ready(written.map_err(|error| this.translate_write_error(error, context)))
+        let write_result = ready!(either!(this, stream => stream.poll_write(context, bytes)));
+        Poll::Ready(write_result.map_err(|error| this.translate_write_error(error, context)))
     }
 
     fn poll_write_vectored(
@@ -190,8 +190,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.poll_certificate_recheck(context)?;
-        let written = ready!(either!(this, stream => stream.poll_write_vectored(context, slices)));
-        Poll::Ready(written.map_err(|error| this.translate_write_error(error, context)))
+        let write_result = ready!(either!(this, stream => stream.poll_write_vectored(context, slices)));
+        Poll::Ready(write_result.map_err(|error| this.translate_write_error(error, context)))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -204,8 +204,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.poll_certificate_recheck(context)?;
-        let flushed = ready!(either!(this, stream => stream.poll_flush(context)));
-        Poll::Ready(flushed.map_err(|error| this.translate_write_error(error, context)))
+        let flush_result = ready!(either!(this, stream => stream.poll_flush(context)));
+        Poll::Ready(flush_result.map_err(|error| this.translate_write_error(error, context)))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

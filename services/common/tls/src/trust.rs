@@ -89,7 +89,7 @@ impl TrustStore {
         match &files.ca {
             Some(file) => {
                 for authority in files::parse_certificates(file, &contents.ca)? {
-                    roots.add(authority).map_err(|error| malformed(file, &error))?;
+                    roots.add(authority).map_err(|error| malformed_file_error(file, &error))?;
                 }
             }
             None => {
@@ -103,7 +103,7 @@ impl TrustStore {
         };
         let roots = Arc::new(roots);
         let builder_error = |error: rustls::server::VerifierBuilderError| match (&files.crl, &files.ca) {
-            (Some(file), _) | (None, Some(file)) => malformed(file, &error),
+            (Some(file), _) | (None, Some(file)) => malformed_file_error(file, &error),
             (None, None) => TlsError::Other(
                 "this system has no trusted CAs; install the `ca-certificates` package, or specify a CA \
                  certificate"
@@ -171,15 +171,15 @@ impl TrustStore {
                 self.client_verifier.verify_client_cert(end_entity, intermediates, now)?;
             }
             ExpectedPeer::Host(name) => {
-                let verified =
+                let verify_result =
                     self.server_verifier.verify_server_cert(end_entity, intermediates, name, &[], now);
-                verified.map_err(|error| peer_port_error(end_entity, name).unwrap_or(error))?;
+                verify_result.map_err(|error| peer_port_error(end_entity, name).unwrap_or(error))?;
             }
             ExpectedPeer::Node(_) => {
                 self.check_chain(end_entity, intermediates, now)?;
                 if self.has_revocations {
-                    // Check revocation with the client verifier, because only it works without a host name. Node
-                    // certificates are valid for client authentication too.
+                    // Check revocation with the client verifier, because the server verifier needs a host name. This
+                    // works because node certificates are also valid for client authentication.
                     self.client_verifier.verify_client_cert(end_entity, intermediates, now)?;
                 }
             }
@@ -196,7 +196,7 @@ pub(crate) fn peer_port_error(end_entity: &CertificateDer<'_>, host: &ServerName
     (!is_for_host).then(|| TlsError::PeerPort { found }.into_rustls())
 }
 
-fn malformed(file: &Path, reason: &dyn std::fmt::Display) -> TlsError {
+fn malformed_file_error(file: &Path, reason: &dyn std::fmt::Display) -> TlsError {
     TlsError::Malformed { file: file.to_owned(), reason: reason.to_string() }
 }
 
@@ -252,13 +252,13 @@ pub(crate) use impl_signature_checks;
 
 /// Adapts [`TrustStore`] to the verifier traits of rustls.
 #[derive(Debug)]
-pub(crate) struct Verifier {
+pub(crate) struct PeerVerifier {
     pub trust: Arc<TrustStore>,
     /// The identity that the peer must prove. If `None`, a server must match the handshake's host name.
     pub expected_peer: Option<ExpectedPeer>,
 }
 
-impl ClientCertVerifier for Verifier {
+impl ClientCertVerifier for PeerVerifier {
     fn client_auth_mandatory(&self) -> bool {
         matches!(self.expected_peer, Some(ExpectedPeer::NodeOf(_)))
     }
@@ -282,7 +282,7 @@ impl ClientCertVerifier for Verifier {
     impl_signature_checks!();
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for PeerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -64,28 +64,29 @@ impl Cursor {
     }
 
     /// Sets the next offset of a lane.
-    pub fn set(&mut self, origin: Origin, partition: Partition, next: Offset) {
-        self.next_offsets.insert((origin, partition), next);
+    pub fn set(&mut self, origin: Origin, partition: Partition, next_offset: Offset) {
+        self.next_offsets.insert((origin, partition), next_offset);
     }
 
     /// Sets the next offset of a lane, unless that would move it backwards.
-    pub fn advance(&mut self, origin: Origin, partition: Partition, next: Offset) {
+    pub fn advance(&mut self, origin: Origin, partition: Partition, next_offset: Offset) {
         let current_offset = self.next_offsets.entry((origin, partition)).or_default();
-        *current_offset = next.max(*current_offset);
+        *current_offset = next_offset.max(*current_offset);
     }
 
     /// Returns the cursor's lanes and their next offsets, sorted by origin and partition.
     pub fn lanes(&self) -> impl Iterator<Item = (Lane, Offset)> + '_ {
         let stream = self.stream;
-        self.next_offsets
-            .iter()
-            .map(move |(&(origin, partition), &next)| (Lane { stream, partition, origin }, next))
+        self.next_offsets.iter().map(move |(&(origin, partition), &next_offset)| {
+            (Lane { stream, partition, origin }, next_offset)
+        })
     }
 
     /// Returns whether this cursor is at or past `other` in every lane.
     pub fn has_reached(&self, other: &Self) -> bool {
-        let has_read = |(lane, next): (Lane, Offset)| self.next(lane.origin, lane.partition) >= next;
-        self.stream == other.stream && other.lanes().all(has_read)
+        let has_reached_offset =
+            |(lane, next_offset): (Lane, Offset)| self.next(lane.origin, lane.partition) >= next_offset;
+        self.stream == other.stream && other.lanes().all(has_reached_offset)
     }
 
     /// Encodes the cursor as opaque bytes.
@@ -95,10 +96,10 @@ impl Cursor {
         bytes.push(CURSOR_FORMAT_VERSION);
         bytes.extend_from_slice(&self.stream.0.to_le_bytes());
         bytes.extend_from_slice(&(self.next_offsets.len() as u32).to_le_bytes());
-        for (&(origin, partition), next) in &self.next_offsets {
+        for (&(origin, partition), next_offset) in &self.next_offsets {
             bytes.extend_from_slice(&origin.to_u32().to_le_bytes());
             bytes.extend_from_slice(&partition.0.to_le_bytes());
-            bytes.extend_from_slice(&next.0.to_le_bytes());
+            bytes.extend_from_slice(&next_offset.0.to_le_bytes());
         }
         let checksum = xxhash_rust::xxh64::xxh64(&bytes, 0);
         bytes.extend_from_slice(&checksum.to_le_bytes());
@@ -212,9 +213,9 @@ mod tests {
         }
         for i in 0..bytes.len() {
             for bit in 0..8 {
-                let mut corrupt = bytes.clone();
-                corrupt[i] ^= 1 << bit;
-                assert!(Cursor::from_bytes(&corrupt).is_err(), "byte {i} bit {bit}");
+                let mut corrupt_bytes = bytes.clone();
+                corrupt_bytes[i] ^= 1 << bit;
+                assert!(Cursor::from_bytes(&corrupt_bytes).is_err(), "byte {i} bit {bit}");
             }
         }
     }

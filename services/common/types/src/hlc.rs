@@ -46,10 +46,10 @@ mod tests {
 
     #[test]
     fn increases_when_clock_stalls_or_goes_back() {
-        let first = Hlc::ZERO.tick(Timestamp(1_000));
-        let second = first.tick(Timestamp(1_000));
-        let third = second.tick(Timestamp(10));
-        assert!(first < second && second < third);
-        assert_eq!(third.time(), Timestamp(1_000));
+        let first_hlc = Hlc::ZERO.tick(Timestamp(1_000));
+        let stalled_clock_hlc = first_hlc.tick(Timestamp(1_000));
+        let rewound_clock_hlc = stalled_clock_hlc.tick(Timestamp(10));
+        assert!(first_hlc < stalled_clock_hlc && stalled_clock_hlc < rewound_clock_hlc);
+        assert_eq!(rewound_clock_hlc.time(), Timestamp(1_000));
     }
 }

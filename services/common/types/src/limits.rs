@@ -29,8 +29,8 @@ pub const SHARDS: u16 = 1024;
 pub const DEFAULT_SHARDS: u16 = 16;
 /// The maximum number of lanes in a cursor: partitions times origins, with room for incarnations.
 pub const CURSOR_LANES: usize = 64 * 1024;
-/// The maximum time that an acknowledgement can wait for other regions. It is limited because publishers replace
-/// connections that stop responding.
+/// The longest that a publish may wait for other regions before it is acknowledged. A longer wait would make publishers
+/// replace the connection as unresponsive.
 pub const REGIONS_WITHIN: Duration = Duration::from_secs(30);
 
 /// Returns the `max.message.bytes` setting in a stream's labels, capped at the maximum batch size, or `None` if it is

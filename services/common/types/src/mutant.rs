@@ -1,8 +1,8 @@
-//! Deliberate bugs that show that the simulation's checkers detect violations.
+//! Deliberate bugs (mutants), which prove that the simulation's checkers detect violations.
 //!
-//! Most are injected in `chaos/sim`, by a shell that ignores a core's effects or gives it false input. Bugs inside a
-//! core are switched only in the `rules.rs` beside it. Without debug assertions, [`is`] is always `false` and those
-//! branches are compiled out.
+//! Most are injected in `chaos/sim`, which ignores a state machine's effects or gives it false input. A bug inside a
+//! state machine is switched on only in the `rules.rs` beside it. Without debug assertions, [`is`] is always `false`
+//! and those branches are compiled out.
 
 /// A bug that can be enabled in the simulation. Each violates one invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -67,7 +67,7 @@ pub enum Mutant {
     ReleasedTooEarly,
     /// A truncation record is not rewritten when the file that contains it is deleted.
     TruncationForgotten,
-    /// A stored row is lost when the volume file that contains its frame is cleaned up.
+    /// A state row in the shard log is lost when the volume file that contains it is compacted.
     RowsForgotten,
     /// A log that resumes after deleted frames learns the end offset of only one of the lanes in those frames.
     SliceSkipped,
@@ -79,9 +79,9 @@ pub enum Mutant {
     CommitNotFenced,
     /// A group member commits the offset that it has read, not the offset that it has processed.
     CommitsWhatWasRead,
-    /// A queue that is restored from its rows resumes at the previous coordinator's read position.
+    /// A work queue that is restored from its persisted state resumes at the previous coordinator's read position.
     QueueReadsOn,
-    /// Dead letters are published before the log has recorded their batch.
+    /// Dead letters are published before their batch is recorded in the shard log.
     LettersNotNoted,
     /// Pending state rows are written to the log in arbitrary order, one per frame, instead of together.
     RowsTornApart,

@@ -58,7 +58,7 @@ fn tenant_hint(kind: &str, name: &str) -> String {
     }
 }
 
-fn validate(kind: &'static str, name: &str) -> Result<(), NameError> {
+fn validate_name(kind: &'static str, name: &str) -> Result<(), NameError> {
     if name.is_empty() {
         return Err(NameError::Empty { kind });
     }

@@ -31,7 +31,10 @@ pub fn murmur2(key: &[u8]) -> u32 {
 /// # Panics
 /// If `partition_count` is 0. The catalog rejects such a stream.
 pub fn partition_for_key(key: &[u8], partition_count: u32) -> Partition {
-    assert!(partition_count > 0, "internal error: cannot choose a partition for a key, because the stream has 0 partitions");
+    assert!(
+        partition_count > 0,
+        "internal error: cannot choose a partition for a key, because the stream has 0 partitions"
+    );
     Partition((murmur2(key) & 0x7fff_ffff) % partition_count)
 }
 
@@ -42,7 +45,7 @@ mod tests {
     /// The vectors come from Kafka's `UtilsTest`.
     #[test]
     fn matches_kafka_test_vectors() {
-        let vectors: [(&[u8], i32); 6] = [
+        let test_vectors: [(&[u8], i32); 6] = [
             (b"21", -973_932_308),
             (b"foobar", -790_332_482),
             (b"a-little-bit-long-string", -985_981_536),
@@ -50,7 +53,7 @@ mod tests {
             (b"lkjh234lh9fiuh90y23oiuhsafujhadof229phr9h19h89h8", -58_897_971),
             (b"abc", 479_470_107),
         ];
-        for (key, hash) in vectors {
+        for (key, hash) in test_vectors {
             assert_eq!(murmur2(key) as i32, hash, "{key:?}");
         }
     }

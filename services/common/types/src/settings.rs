@@ -19,7 +19,8 @@ pub trait Setting: Copy + PartialEq + fmt::Display + FromStr<Err = &'static str>
         labels.get(Self::LABEL)?.parse().ok()
     }
 
-    /// Stores the setting. A label that already has this value keeps its spelling, so Terraform sees no drift.
+    /// Stores the setting in its label. If the label already parses to this value, its text is left unchanged, so that
+    /// Terraform sees no drift.
     fn set(self, labels: &mut Labels) {
         if Self::get(labels) != Some(self) {
             labels.insert(Self::LABEL.to_owned(), self.to_string());
@@ -32,8 +33,9 @@ pub trait Setting: Copy + PartialEq + fmt::Display + FromStr<Err = &'static str>
     /// Returns a message that names the label and the expected value.
     fn validate(labels: &Labels) -> Result<(), String> {
         let Some(value) = labels.get(Self::LABEL) else { return Ok(()) };
-        let invalid = |expected| format!("invalid value {value:?} for label {}: {expected}", Self::LABEL);
-        value.parse::<Self>().map(drop).map_err(invalid)
+        let invalid_value_message =
+            |expected| format!("invalid value {value:?} for label {}: {expected}", Self::LABEL);
+        value.parse::<Self>().map(drop).map_err(invalid_value_message)
     }
 }
 
@@ -71,9 +73,10 @@ pub struct CleanupPolicy {
 impl CleanupPolicy {
     /// Parses a comma-separated `cleanup.policy` value, which defaults to `delete`. Unknown entries are ignored,
     /// because the label accepts any text.
-    pub fn from_list(list: Option<&String>) -> Self {
-        let has_policy =
-            |policy| list.map_or("delete", String::as_str).split(',').any(|entry| entry.trim() == policy);
+    pub fn from_list(policy_list: Option<&String>) -> Self {
+        let has_policy = |policy| {
+            policy_list.map_or("delete", String::as_str).split(',').any(|entry| entry.trim() == policy)
+        };
         Self { compact: has_policy("compact"), delete: has_policy("delete") }
     }
 
@@ -155,7 +158,7 @@ impl fmt::Display for MeteringWindow {
 mod tests {
     use super::*;
 
-    fn label(key: &str, value: &str) -> Labels {
+    fn single_label(key: &str, value: &str) -> Labels {
         [(key.to_owned(), value.to_owned())].into()
     }
 
@@ -166,22 +169,22 @@ mod tests {
             setting.set(&mut labels);
             labels
         }
-        assert_eq!(labels_for(MaxMessageBytes(5)), label("kafka.max.message.bytes", "5"));
+        assert_eq!(labels_for(MaxMessageBytes(5)), single_label("kafka.max.message.bytes", "5"));
         let compact_and_delete = CleanupPolicy { compact: true, delete: true };
-        assert_eq!(labels_for(compact_and_delete), label("kafka.cleanup.policy", "compact,delete"));
-        assert_eq!(labels_for(MeteringWindow(10_000)), label("window.ms", "10000"));
+        assert_eq!(labels_for(compact_and_delete), single_label("kafka.cleanup.policy", "compact,delete"));
+        assert_eq!(labels_for(MeteringWindow(10_000)), single_label("window.ms", "10000"));
     }
 
     #[test]
     fn an_unchanged_setting_keeps_its_spelling() {
-        let mut labels = label(CleanupPolicy::LABEL, "delete, compact");
+        let mut labels = single_label(CleanupPolicy::LABEL, "delete, compact");
         CleanupPolicy { compact: true, delete: true }.set(&mut labels);
         assert_eq!(labels[CleanupPolicy::LABEL], "delete, compact");
     }
 
     #[test]
     fn the_effective_policy_ignores_unknown_entries_and_includes_retention() {
-        let labels = label(CleanupPolicy::LABEL, "compact,other");
+        let labels = single_label(CleanupPolicy::LABEL, "compact,other");
         assert_eq!(CleanupPolicy::get(&labels), None);
         assert_eq!(CleanupPolicy::effective(&labels, false).to_string(), "compact");
         assert_eq!(CleanupPolicy::effective(&labels, true).to_string(), "compact,delete");

@@ -4,28 +4,34 @@ use xxhash_rust::xxh64::xxh64;
 
 use crate::{Partition, ShardNo, StreamId, TenantId};
 
-/// Returns the shard that stores a partition: `xxh64(stream id LE ‖ partition LE, seed 0) mod shards`. The mapping is
-/// fixed for an incarnation.
+/// Returns the shard that stores a partition: `xxh64(stream id LE ‖ partition LE, seed 0) mod shard_count`. The mapping
+/// can change only when the region is restored.
 ///
 /// # Panics
-/// If `shards` is 0. The catalog rejects such a region.
-pub fn shard_of(stream: StreamId, partition: Partition, shards: u16) -> ShardNo {
-    assert!(shards > 0, "internal error: cannot choose a shard for a partition, because the region has 0 shards");
+/// If `shard_count` is 0. The catalog rejects such a region.
+pub fn shard_of(stream: StreamId, partition: Partition, shard_count: u16) -> ShardNo {
+    assert!(
+        shard_count > 0,
+        "internal error: cannot choose a shard for a partition, because the region has 0 shards"
+    );
     let mut hash_input = [0u8; 12];
     hash_input[..8].copy_from_slice(&stream.0.to_le_bytes());
     hash_input[8..].copy_from_slice(&partition.0.to_le_bytes());
-    ShardNo((xxh64(&hash_input, 0) % u64::from(shards)) as u16)
+    ShardNo((xxh64(&hash_input, 0) % u64::from(shard_count)) as u16)
 }
 
-/// Returns the shard that stores a consumer group: `xxh64(tenant LE ‖ the group's name, seed 0) mod shards`. The
-/// mapping is fixed for an incarnation.
+/// Returns the shard that stores a consumer group: `xxh64(tenant LE ‖ the group's name, seed 0) mod shard_count`. The
+/// mapping can change only when the region is restored.
 ///
 /// # Panics
-/// If `shards` is 0. The catalog rejects such a region.
-pub fn shard_of_group(tenant: TenantId, group: &str, shards: u16) -> ShardNo {
-    assert!(shards > 0, "internal error: cannot choose a shard for a partition, because the region has 0 shards");
+/// If `shard_count` is 0. The catalog rejects such a region.
+pub fn shard_of_group(tenant: TenantId, group: &str, shard_count: u16) -> ShardNo {
+    assert!(
+        shard_count > 0,
+        "internal error: cannot choose a shard for a partition, because the region has 0 shards"
+    );
     let hash_input = [&tenant.0.to_le_bytes()[..], group.as_bytes()].concat();
-    ShardNo((xxh64(&hash_input, 0) % u64::from(shards)) as u16)
+    ShardNo((xxh64(&hash_input, 0) % u64::from(shard_count)) as u16)
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@
 /// A message for the user, if the text is not a size or the size exceeds `u64::MAX`.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let unit = text.trim().trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-    let number = text.trim().strip_suffix(unit).unwrap_or_default();
-    let invalid = |examples: &str| format!("invalid size {text:?}: expected a value such as {examples}");
+    let number_text = text.trim().strip_suffix(unit).unwrap_or_default();
+    let invalid_size_message =
+        |examples: &str| format!("invalid size {text:?}: expected a value such as {examples}");
     let bytes_per_unit: u64 = match unit.trim_start() {
         "" | "B" => 1,
         "KiB" | "K" | "k" => 1 << 10,
@@ -19,10 +20,10 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         "MB" => 1_000_000,
         "GB" => 1_000_000_000,
         "TB" => 1_000_000_000_000,
-        _ => return Err(invalid("65536, 64KiB, 1MiB or 10GiB")),
+        _ => return Err(invalid_size_message("65536, 64KiB, 1MiB or 10GiB")),
     };
-    let number: u64 = number.parse().map_err(|_| invalid("65536 or 64KiB"))?;
-    number.checked_mul(bytes_per_unit).ok_or_else(|| format!("{text:?} is out of range"))
+    let number_text: u64 = number_text.parse().map_err(|_| invalid_size_message("65536 or 64KiB"))?;
+    number_text.checked_mul(bytes_per_unit).ok_or_else(|| format!("{text:?} is out of range"))
 }
 
 #[cfg(test)]

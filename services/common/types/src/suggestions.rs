@@ -6,23 +6,28 @@ const MAX_SUGGESTIONS: usize = 3;
 
 /// Suggests the `names` that resemble `name`, as in ` (did you mean flights?)`. The result is empty if none does.
 pub fn did_you_mean<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> String {
-    let query = name.to_lowercase();
-    let similarity = |candidate: &str| {
+    let lowercase_name = name.to_lowercase();
+    let score_similarity = |candidate: &str| {
         let candidate = candidate.to_lowercase();
-        let is_prefix = query.len().min(candidate.len()) > 1
-            && (candidate.starts_with(&query) || query.starts_with(&candidate));
-        strsim::normalized_damerau_levenshtein(&query, &candidate).max(if is_prefix {
+        let is_prefix = lowercase_name.len().min(candidate.len()) > 1
+            && (candidate.starts_with(&lowercase_name) || lowercase_name.starts_with(&candidate));
+        strsim::normalized_damerau_levenshtein(&lowercase_name, &candidate).max(if is_prefix {
             MIN_SIMILARITY
         } else {
             0.0
         })
     };
-    let mut similar: Vec<(f64, &str)> =
-        names.into_iter().map(|candidate| (similarity(candidate), candidate)).collect();
-    similar.retain(|(similarity, candidate)| *similarity >= MIN_SIMILARITY && *candidate != name);
-    similar
+    let mut scored_names: Vec<(f64, &str)> =
+        names.into_iter().map(|candidate| (score_similarity(candidate), candidate)).collect();
+    scored_names
+        .retain(|(score_similarity, candidate)| *score_similarity >= MIN_SIMILARITY && *candidate != name);
+    scored_names
         .sort_by(|(left_similarity, a), (candidate, b)| candidate.total_cmp(left_similarity).then(a.cmp(b)));
-    let similar: Vec<&str> =
-        similar.into_iter().take(MAX_SUGGESTIONS).map(|(_, candidate)| candidate).collect();
-    if similar.is_empty() { String::new() } else { format!(" (did you mean {}?)", similar.join(" or ")) }
+    let scored_names: Vec<&str> =
+        scored_names.into_iter().take(MAX_SUGGESTIONS).map(|(_, candidate)| candidate).collect();
+    if scored_names.is_empty() {
+        String::new()
+    } else {
+        format!(" (did you mean {}?)", scored_names.join(" or "))
+    }
 }

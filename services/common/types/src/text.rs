@@ -18,8 +18,8 @@ pub fn there_are(number: impl TryInto<u64> + Copy, noun: &str) -> String {
 }
 
 /// Joins items with commas, as in `1, 2, 3`.
-pub fn listed<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
-    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+pub fn listed<T: fmt::Display>(formatted_counts: impl IntoIterator<Item = T>) -> String {
+    formatted_counts.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 /// An error parsing the numeric form of an origin (`r1.1`) or shard (`r1.1/0`).
@@ -37,8 +37,9 @@ impl FromStr for Origin {
 
     /// Parses an origin such as `r1.1`.
     fn from_str(text: &str) -> Result<Self, NumbersError> {
-        let numbers = text.strip_prefix('r').and_then(|numbers| numbers.split_once('.'));
-        let origin = numbers.and_then(|(region, incarnation)| {
+        let region_and_incarnation =
+            text.strip_prefix('r').and_then(|region_and_incarnation| region_and_incarnation.split_once('.'));
+        let origin = region_and_incarnation.and_then(|(region, incarnation)| {
             let (region, incarnation) = (region.parse().ok()?, incarnation.parse().ok()?);
             Some(Self { region: RegionId(region), incarnation: Incarnation(incarnation) })
         });
@@ -51,9 +52,9 @@ impl FromStr for ShardId {
 
     /// Parses a shard id such as `r1.1/0`.
     fn from_str(text: &str) -> Result<Self, NumbersError> {
-        let parts =
+        let origin_and_shard_no =
             text.split_once('/').and_then(|(origin, no)| Some((origin.parse().ok()?, no.parse().ok()?)));
-        parts
+        origin_and_shard_no
             .map(|(origin, no)| Self { origin, no: ShardNo(no) })
             .ok_or_else(|| NumbersError(text.to_owned()))
     }
@@ -65,8 +66,8 @@ mod tests {
 
     #[test]
     fn pluralises_except_for_one() {
-        let items = [0, 1, 2].map(|number: usize| counted(number, "node"));
-        assert_eq!(items, ["0 nodes", "1 node", "2 nodes"]);
+        let formatted_counts = [0, 1, 2].map(|number: usize| counted(number, "node"));
+        assert_eq!(formatted_counts, ["0 nodes", "1 node", "2 nodes"]);
         assert_eq!([1, 2].map(|item: u32| there_are(item, "node")), ["there is 1 node", "there are 2 nodes"]);
     }
 

@@ -80,21 +80,21 @@ mod tests {
             amount: "9.50".into(),
             ..Default::default()
         };
-        let expected = RequestSummary {
+        let expected_summary = RequestSummary {
             resource: RequestResource::Organisation("acme".into()),
             target: "budget acme/web".into(),
             details: json!({ "amount": "9.50", "labels": {}, "thresholds": [] }),
         };
         assert_eq!(
             summarise_call("BillingService/PutBudget", &v1::PutBudgetRequest { budget: Some(budget) }),
-            expected
+            expected_summary
         );
     }
 
     #[test]
     fn omits_unset_fields_but_records_an_explicit_zero() {
-        let drain = v1::DrainNodeRequest { node: 3, undo: false };
-        assert_eq!(summarise_call("ClusterService/DrainNode", &drain).details, Value::Null);
+        let drain_request = v1::DrainNodeRequest { node: 3, undo: false };
+        assert_eq!(summarise_call("ClusterService/DrainNode", &drain_request).details, Value::Null);
 
         let retention = v1::RegionRetention { retention_ms: Some(5), retention_bytes: None };
         let settings = v1::StreamSettings {
@@ -102,13 +102,13 @@ mod tests {
             region_retention: [("eu".to_owned(), retention)].into(),
             ..Default::default()
         };
-        let update = v1::UpdateStreamRequest { settings: Some(settings), ..Default::default() };
-        let expected = json!({
+        let update_request = v1::UpdateStreamRequest { settings: Some(settings), ..Default::default() };
+        let expected_summary = json!({
             "partitions": 0,
             "retention_bytes": 0,
             "region_retention": { "eu": { "retention_ms": 5, "retention_bytes": null } },
         });
-        assert_eq!(summarise_call("StreamService/UpdateStream", &update).details, expected);
+        assert_eq!(summarise_call("StreamService/UpdateStream", &update_request).details, expected_summary);
     }
 
     #[test]
@@ -116,9 +116,9 @@ mod tests {
         for (scope, name) in
             [(v1::GroupScope::Global, json!("global")), (v1::GroupScope::Unspecified, Value::Null)]
         {
-            let update = v1::UpdateGroupRequest { scope: scope.into(), ..Default::default() };
-            let expected = json!({ "scope": name, "deletion_protection": null });
-            assert_eq!(summarise_call("GroupService/UpdateGroup", &update).details, expected);
+            let update_request = v1::UpdateGroupRequest { scope: scope.into(), ..Default::default() };
+            let expected_summary = json!({ "scope": name, "deletion_protection": null });
+            assert_eq!(summarise_call("GroupService/UpdateGroup", &update_request).details, expected_summary);
         }
     }
 

@@ -30,8 +30,8 @@ pub const GRPC_PREFIX_BYTES: usize = 5;
 /// or log chunk can be written in one system call.
 pub const MAX_HTTP_FRAME_BYTES: u32 = 256 * 1024;
 
-/// The codec buffer size for gRPC streams of log chunks. It can be large, because only nodes open such streams, so
-/// there are few.
+/// The codec buffer size for gRPC streams that carry log data between nodes. A large buffer is affordable, because
+/// there are few such streams.
 const CHUNK_BUFFER_BYTES: usize = 128 * 1024;
 
 /// Field number of `PublishRequest.events`.
@@ -118,13 +118,13 @@ pub fn append_grpc_frame(message: &impl Message, bytes: &mut Vec<u8>) {
     bytes.put_bytes(0, GRPC_PREFIX_BYTES);
     // Encoding cannot fail, because a `Vec` grows as needed.
     let _ = message.encode(bytes);
-    let len = bytes.len() - prefix_start - GRPC_PREFIX_BYTES;
+    let message_len = bytes.len() - prefix_start - GRPC_PREFIX_BYTES;
     bytes[prefix_start + 1..prefix_start + GRPC_PREFIX_BYTES]
-        .copy_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes());
+        .copy_from_slice(&u32::try_from(message_len).unwrap_or(u32::MAX).to_be_bytes());
 }
 
-/// Encodes a gRPC frame up to the payload of a final `bytes` field with this `tag` and `len`. The caller sends the
-/// payload next, without copying it. `message` must leave that field empty.
+/// Encodes the start of a gRPC frame: `message`, then the header of a final `bytes` field with this `tag` and `len`.
+/// The caller sends that field's payload separately, to avoid copying it. `message` must leave the field empty.
 pub fn encode_frame_head(message: &impl Message, tag: u32, len: usize) -> Bytes {
     // A tag takes at most 5 bytes, and a length at most 10.
     let max_field_header_bytes = 5 + 10;
@@ -152,15 +152,15 @@ pub struct PublishCounts {
 /// INVALID_ARGUMENT if either count exceeds its limit.
 pub fn count_publish_request(message: &[u8]) -> Result<PublishCounts, ApiError> {
     let (mut events, mut headers) = (0, 0);
-    let outcome = for_each_field(message, EVENTS_TAG, |event| {
+    let events_scan_result = for_each_field(message, EVENTS_TAG, |event| {
         events += 1;
-        let headers_outcome = for_each_field(event, HEADERS_TAG, |_| {
+        let headers_scan_result = for_each_field(event, HEADERS_TAG, |_| {
             headers += 1;
             headers <= MAX_PUBLISH_HEADERS
         });
-        headers_outcome.is_none_or(|completed| completed) && events <= MAX_PUBLISH_EVENTS
+        headers_scan_result.is_none_or(|completed| completed) && events <= MAX_PUBLISH_EVENTS
     });
-    if outcome != Some(false) {
+    if events_scan_result != Some(false) {
         return Ok(PublishCounts { events, headers });
     }
     let (kind, limit) = if events > MAX_PUBLISH_EVENTS {
@@ -168,8 +168,10 @@ pub fn count_publish_request(message: &[u8]) -> Result<PublishCounts, ApiError> 
     } else {
         ("headers in total", MAX_PUBLISH_HEADERS)
     };
-    let message = format!("a publish request can contain at most {limit} {kind}; send several smaller requests, or send the \
-     events as encoded record batches");
+    let message = format!(
+        "a publish request can contain at most {limit} {kind}; send several smaller requests, or send the \
+     events as encoded record batches"
+    );
     Err(ApiError::new(Reason::InvalidArgument, message).with("limit", limit))
 }
 
@@ -180,8 +182,8 @@ fn for_each_field(mut message: &[u8], target_tag: u32, mut visit: impl FnMut(&[u
         let (tag, wire_type) = decode_key(&mut message).ok()?;
         if tag == target_tag && wire_type == WireType::LengthDelimited {
             let len = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
-            let value = message.get(..len)?;
-            if !visit(value) {
+            let field_bytes = message.get(..len)?;
+            if !visit(field_bytes) {
                 return Some(false);
             }
             message.advance(len);
@@ -233,8 +235,8 @@ mod tests {
         assert!(decode::<PublishRequest>(vec![0xff; 64].into()).is_err());
         // Test a field length that exceeds the buffer, and one that exceeds the address space.
         assert!(count_publish_request(&[0x12, 0x7f, 0]).is_ok());
-        let huge_length = [0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-        assert!(count_publish_request(&huge_length).is_ok());
+        let huge_length_field = [0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
+        assert!(count_publish_request(&huge_length_field).is_ok());
     }
 
     #[test]
@@ -266,9 +268,9 @@ mod tests {
                 (0, &total_len.to_be_bytes()[..])
             );
             request.batch = batch;
-            let decoded =
+            let decoded_request =
                 decode::<v1::PublishBatchesRequest>(Bytes::from(frame_bytes).slice(GRPC_PREFIX_BYTES..));
-            assert_eq!(decoded.as_ref(), Ok(&request), "{len}");
+            assert_eq!(decoded_request.as_ref(), Ok(&request), "{len}");
         }
     }
 }

@@ -20,11 +20,11 @@ impl ConnectedNode {
     ///
     /// # Errors
     /// PEER_REFUSED if the certificate belongs to another node.
-    pub fn verify_claimed_node(extensions: &Extensions, claimed: NodeId) -> Result<(), ApiError> {
+    pub fn verify_claimed_node(extensions: &Extensions, claimed_node: NodeId) -> Result<(), ApiError> {
         match Self::from_extensions(extensions) {
-            Some(node) if node != claimed => {
+            Some(node) if node != claimed_node => {
                 let message = format!(
-                    "node {claimed} presented the certificate of node {node}; on node {claimed}, set \
+                    "node {claimed_node} presented the certificate of node {node}; on node {claimed_node}, set \
                      `tls.peer_cert` in node.toml to the correct certificate"
                 );
                 Err(ApiError::new(Reason::PeerRefused, message))

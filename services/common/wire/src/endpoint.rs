@@ -5,22 +5,22 @@
 /// # Errors
 /// A message that states the problem and the expected form.
 pub fn endpoint_host(url: &str) -> Result<String, String> {
-    let invalid =
+    let invalid_url_message =
         |problem: &str| format!("{url:?} {problem}; expected http://host:port, or https://host:port for TLS");
-    let uri: http::Uri = url.parse().map_err(|_| invalid("is not a valid URL"))?;
+    let uri: http::Uri = url.parse().map_err(|_| invalid_url_message("is not a valid URL"))?;
     if !matches!(uri.scheme_str(), Some("http" | "https")) {
-        return Err(invalid("does not start with http:// or https://"));
+        return Err(invalid_url_message("does not start with http:// or https://"));
     }
     if uri.port_u16().is_none_or(|port| port == 0) {
-        return Err(invalid("has no port"));
+        return Err(invalid_url_message("has no port"));
     }
     if uri.path_and_query().is_some_and(|p| p.as_str() != "/") {
-        return Err(invalid("has extra text after the port"));
+        return Err(invalid_url_message("has extra text after the port"));
     }
-    let host = uri.host().filter(|h| !h.is_empty()).ok_or_else(|| invalid("has no host"))?;
+    let host = uri.host().filter(|h| !h.is_empty()).ok_or_else(|| invalid_url_message("has no host"))?;
     match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(ipv6_host) if ipv6_host.parse::<std::net::Ipv6Addr>().is_err() => {
-            Err(invalid("has an invalid IPv6 address in brackets"))
+            Err(invalid_url_message("has an invalid IPv6 address in brackets"))
         }
         ipv6_host => Ok(ipv6_host.unwrap_or(host).to_owned()),
     }

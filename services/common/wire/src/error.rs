@@ -288,14 +288,14 @@ impl ApiError {
     /// Decodes a status sent by a Meridian node. Returns `None` for a status from a proxy or the transport.
     pub fn from_status(status: &Status) -> Option<Self> {
         let details = status.get_error_details();
-        let info = details.error_info().filter(|info| info.domain == DOMAIN)?;
+        let error_info = details.error_info().filter(|error_info| error_info.domain == DOMAIN)?;
         let request_id = status.metadata().get(REQUEST_ID_KEY).and_then(|id| id.to_str().ok());
         let request_id = request_id.map(|id| (REQUEST_ID_DETAIL_KEY.to_owned(), id.to_owned()));
         Some(Self {
-            reason: Reason::parse(&info.reason)?,
+            reason: Reason::parse(&error_info.reason)?,
             message: status.message().to_owned(),
             retry_after: details.retry_info().and_then(|retry| retry.retry_delay),
-            metadata: info.metadata.clone().into_iter().chain(request_id).collect(),
+            metadata: error_info.metadata.clone().into_iter().chain(request_id).collect(),
         })
     }
 

@@ -36,8 +36,8 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 /// The descriptors of the client services only, for reflection.
 pub const CLIENT_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/client_descriptors.bin"));
-/// Metadata key for a node id. In a ClusterService request it selects the node to respond; in any response it names the
-/// node that did. Older nodes ignore it.
+/// Metadata key for a node id. In a ClusterService request, it selects the node that must respond. In any response, it
+/// names the node that responded. Older nodes ignore the key.
 pub const NODE_METADATA_KEY: &str = "meridian-node";
 /// Metadata key for the cluster that both nodes of a forwarded call belong to.
 pub const CLUSTER_METADATA_KEY: &str = "meridian-cluster";
@@ -49,8 +49,9 @@ pub const PRINCIPAL_METADATA_KEY: &str = "meridian-principal";
 /// request.
 pub const REQUEST_ID_KEY: &str = "x-request-id";
 
-/// Metadata key in every response for `UUID/MILLISECONDS`: the node's cluster and its bootstrap time. Clients echo the
-/// value, and a node from a different bootstrap of that UUID rejects their requests.
+/// Metadata key that identifies one bootstrap of a cluster, as `UUID/MILLISECONDS` (cluster id and bootstrap time).
+/// Every response has it, and clients send it back. A node rejects a request with the same UUID but another bootstrap
+/// time.
 pub const BOOTSTRAP_KEY: &str = "meridian-founding";
 
 /// Whether two values of [`BOOTSTRAP_KEY`] name different bootstraps of the same cluster UUID.

@@ -15,41 +15,41 @@ use prost_types::{
 
 /// Returns one line for each schema property that an old reader or writer relies on. Any breaking change removes a
 /// line.
-fn schema_facts(set: &FileDescriptorSet) -> BTreeSet<String> {
-    let mut facts = BTreeSet::new();
-    for file in &set.file {
+fn schema_properties(descriptor_set: &FileDescriptorSet) -> BTreeSet<String> {
+    let mut properties = BTreeSet::new();
+    for file in &descriptor_set.file {
         for message in &file.message_type {
-            add_message_facts(file.package(), message, &mut facts);
+            add_message_properties(file.package(), message, &mut properties);
         }
         for enum_type in &file.enum_type {
-            add_enum_facts(file.package(), enum_type, &mut facts);
+            add_enum_properties(file.package(), enum_type, &mut properties);
         }
         for service in &file.service {
             let name = format!("{}.{}", file.package(), service.name());
-            facts.insert(format!("service {name}"));
-            facts.extend(service.method.iter().map(|method| method_fact(&name, method)));
+            properties.insert(format!("service {name}"));
+            properties.extend(service.method.iter().map(|method| describe_method(&name, method)));
         }
     }
-    facts
+    properties
 }
 
-fn add_message_facts(scope: &str, message: &DescriptorProto, facts: &mut BTreeSet<String>) {
+fn add_message_properties(scope: &str, message: &DescriptorProto, properties: &mut BTreeSet<String>) {
     let name = format!("{scope}.{}", message.name());
-    facts.insert(format!("message {name}"));
-    facts.extend(message.field.iter().map(|field| field_fact(&name, message, field)));
+    properties.insert(format!("message {name}"));
+    properties.extend(message.field.iter().map(|field| describe_field(&name, message, field)));
     for range in &message.reserved_range {
-        facts.insert(format!("reserved {name} {} to {}", range.start(), range.end() - 1));
+        properties.insert(format!("reserved {name} {} to {}", range.start(), range.end() - 1));
     }
-    facts.extend(message.reserved_name.iter().map(|reserved| format!("reserved {name} {reserved}")));
+    properties.extend(message.reserved_name.iter().map(|reserved| format!("reserved {name} {reserved}")));
     for nested in &message.nested_type {
-        add_message_facts(&name, nested, facts);
+        add_message_properties(&name, nested, properties);
     }
     for nested in &message.enum_type {
-        add_enum_facts(&name, nested, facts);
+        add_enum_properties(&name, nested, properties);
     }
 }
 
-fn field_fact(scope: &str, message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
+fn describe_field(scope: &str, message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let label = match (field.label(), field.proto3_optional()) {
         (Label::Repeated, _) => "repeated ",
         (Label::Required, _) => "required ",
@@ -65,20 +65,20 @@ fn field_fact(scope: &str, message: &DescriptorProto, field: &FieldDescriptorPro
     let oneof = field.oneof_index.filter(|_| !field.proto3_optional()).and_then(|index| {
         Some(format!(" in oneof {}", message.oneof_decl.get(usize::try_from(index).ok()?)?.name()))
     });
-    let packed = field.options.as_ref().and_then(|options| options.packed);
-    let packed = packed.map(|packed| format!(" packed {packed}")).unwrap_or_default();
+    let is_packed = field.options.as_ref().and_then(|options| options.packed);
+    let is_packed = is_packed.map(|is_packed| format!(" packed {is_packed}")).unwrap_or_default();
     let json_name = field.json_name();
     let (name, number, oneof) = (field.name(), field.number(), oneof.unwrap_or_default());
-    format!("field {scope}.{name} = {number} {label}{type_name}{oneof}{packed} as {json_name}")
+    format!("field {scope}.{name} = {number} {label}{type_name}{oneof}{is_packed} as {json_name}")
 }
 
-fn add_enum_facts(scope: &str, enum_type: &EnumDescriptorProto, facts: &mut BTreeSet<String>) {
+fn add_enum_properties(scope: &str, enum_type: &EnumDescriptorProto, properties: &mut BTreeSet<String>) {
     let name = format!("{scope}.{}", enum_type.name());
-    facts.insert(format!("enum {name}"));
-    facts.extend(enum_type.value.iter().map(|v| format!("value {name}.{} = {}", v.name(), v.number())));
+    properties.insert(format!("enum {name}"));
+    properties.extend(enum_type.value.iter().map(|v| format!("value {name}.{} = {}", v.name(), v.number())));
 }
 
-fn method_fact(service: &str, method: &MethodDescriptorProto) -> String {
+fn describe_method(service: &str, method: &MethodDescriptorProto) -> String {
     let stream = |is_streaming: bool| if is_streaming { "stream " } else { "" };
     format!(
         "method {service}.{} ({}{}) returns ({}{})",
@@ -95,7 +95,7 @@ fn diff_schemas(
     old_schema: &FileDescriptorSet,
     new_schema: &FileDescriptorSet,
 ) -> (Vec<String>, Vec<String>) {
-    let (old_schema, new_schema) = (schema_facts(old_schema), schema_facts(new_schema));
+    let (old_schema, new_schema) = (schema_properties(old_schema), schema_properties(new_schema));
     (
         old_schema.difference(&new_schema).cloned().collect(),
         new_schema.difference(&old_schema).cloned().collect(),
@@ -103,13 +103,14 @@ fn diff_schemas(
 }
 
 fn current_descriptors() -> FileDescriptorSet {
-    let mut set = FileDescriptorSet::decode(DESCRIPTORS).expect("the compiled descriptors are valid");
+    let mut descriptor_set =
+        FileDescriptorSet::decode(DESCRIPTORS).expect("the compiled descriptors are valid");
     // Leave out the imported `descriptor.proto`, because it belongs to the protobuf compiler.
-    set.file.retain(|file| file.package() != "google.protobuf");
-    for file in &mut set.file {
+    descriptor_set.file.retain(|file| file.package() != "google.protobuf");
+    for file in &mut descriptor_set.file {
         file.source_code_info = None;
     }
-    set
+    descriptor_set
 }
 
 fn golden_path() -> PathBuf {
@@ -120,11 +121,14 @@ fn golden_path() -> PathBuf {
 
 #[test]
 fn schema_is_backward_compatible() {
-    let bless = std::env::var("MERIDIAN_BLESS").is_ok_and(|bless| bless == "1");
+    let should_update_golden =
+        std::env::var("MERIDIAN_BLESS").is_ok_and(|should_update_golden| should_update_golden == "1");
     let new_schema = current_descriptors();
     let old_schema = match std::fs::read(golden_path()) {
         Ok(bytes) => FileDescriptorSet::decode(&bytes[..]).expect("the golden file is a FileDescriptorSet"),
-        Err(error) if bless && error.kind() == std::io::ErrorKind::NotFound => FileDescriptorSet::default(),
+        Err(error) if should_update_golden && error.kind() == std::io::ErrorKind::NotFound => {
+            FileDescriptorSet::default()
+        }
         Err(error) => panic!("{}: {error}", golden_path().display()),
     };
     let (broken_facts, added_facts) = diff_schemas(&old_schema, &new_schema);
@@ -134,7 +138,7 @@ fn schema_is_backward_compatible() {
          Keep them (deprecate, and add new ones beside them), or begin meridian.v2. Blessing does not help.",
         broken_facts.join("\n  ")
     );
-    if bless {
+    if should_update_golden {
         std::fs::create_dir_all(golden_path().parent().expect("the golden path has a parent directory"))
             .expect("the golden directory can be created");
         std::fs::write(golden_path(), new_schema.encode_to_vec()).expect("the golden file can be written");
@@ -150,12 +154,12 @@ fn schema_is_backward_compatible() {
 
 #[test]
 fn covers_every_proto_file() {
-    let set = current_descriptors();
-    let names: Vec<&str> = set.file.iter().map(|file| file.name()).collect();
+    let descriptor_set = current_descriptors();
+    let file_names: Vec<&str> = descriptor_set.file.iter().map(|file| file.name()).collect();
     for name in ["catalog", "cluster", "common", "events", "peer", "raft", "streams"] {
-        assert!(names.contains(&format!("meridian/v1/{name}.proto").as_str()), "{name}: {names:?}");
+        assert!(file_names.contains(&format!("meridian/v1/{name}.proto").as_str()), "{name}: {file_names:?}");
     }
-    let facts = schema_facts(&set);
+    let properties = schema_properties(&descriptor_set);
     for fact in [
         "field meridian.v1.Event.key = 1 optional TYPE_BYTES as key",
         "field meridian.v1.Event.headers = 3 repeated .meridian.v1.Header as headers",
@@ -164,29 +168,30 @@ fn covers_every_proto_file() {
         "method meridian.v1.EventService.PublishBatches (stream .meridian.v1.PublishBatchesRequest) returns \
          (stream .meridian.v1.PublishBatchesResponse)",
     ] {
-        assert!(facts.contains(fact), "{fact}\n{facts:#?}");
+        assert!(properties.contains(fact), "{fact}\n{properties:#?}");
     }
 }
 
 /// Finds a top-level message by name.
-fn find_message<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut DescriptorProto {
-    let mut messages = set.file.iter_mut().flat_map(|file| &mut file.message_type);
+fn find_message<'a>(descriptor_set: &'a mut FileDescriptorSet, name: &str) -> &'a mut DescriptorProto {
+    let mut messages = descriptor_set.file.iter_mut().flat_map(|file| &mut file.message_type);
     messages.find(|message| message.name() == name).unwrap_or_else(|| panic!("message {name} not found"))
 }
 
 fn find_field<'a>(
-    set: &'a mut FileDescriptorSet,
+    descriptor_set: &'a mut FileDescriptorSet,
     message_name: &str,
     name: &str,
 ) -> &'a mut FieldDescriptorProto {
-    let mut fields = find_message(set, message_name).field.iter_mut();
+    let mut fields = find_message(descriptor_set, message_name).field.iter_mut();
     fields
         .find(|field| field.name() == name)
         .unwrap_or_else(|| panic!("field {message_name}.{name} not found"))
 }
 
-fn find_method<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut MethodDescriptorProto {
-    let mut methods = set.file.iter_mut().flat_map(|file| &mut file.service).flat_map(|s| &mut s.method);
+fn find_method<'a>(descriptor_set: &'a mut FileDescriptorSet, name: &str) -> &'a mut MethodDescriptorProto {
+    let mut methods =
+        descriptor_set.file.iter_mut().flat_map(|file| &mut file.service).flat_map(|s| &mut s.method);
     methods.find(|method| method.name() == name).unwrap_or_else(|| panic!("method {name} not found"))
 }
 
@@ -195,88 +200,98 @@ type SchemaChange = fn(&mut FileDescriptorSet);
 /// Tests the comparison itself: it must detect each kind of breaking change and name the affected item.
 #[test]
 fn detects_every_kind_of_breaking_change() {
-    let changes: &[(&str, SchemaChange, &str)] = &[
+    let breaking_changes: &[(&str, SchemaChange, &str)] = &[
         (
             "a field is removed",
-            |set| find_message(set, "Event").field.retain(|f| f.name() != "key"),
+            |descriptor_set| find_message(descriptor_set, "Event").field.retain(|f| f.name() != "key"),
             "field meridian.v1.Event.key",
         ),
         (
             "a field is renumbered",
-            |set| find_field(set, "Event", "key").number = Some(77),
+            |descriptor_set| find_field(descriptor_set, "Event", "key").number = Some(77),
             "field meridian.v1.Event.key = 1",
         ),
         (
             "a field is renamed",
-            |set| find_field(set, "Event", "key").name = Some("kee".into()),
+            |descriptor_set| find_field(descriptor_set, "Event", "key").name = Some("kee".into()),
             "field meridian.v1.Event.key",
         ),
         (
             "a field is retyped",
-            |set| find_field(set, "Position", "offset").r#type = Some(Type::Int64.into()),
+            |descriptor_set| {
+                find_field(descriptor_set, "Position", "offset").r#type = Some(Type::Int64.into())
+            },
             "field meridian.v1.Position.offset",
         ),
         (
             "a field gets another message",
-            |set| find_field(set, "Position", "lane").type_name = Some(".meridian.v1.Origin".into()),
+            |descriptor_set| {
+                find_field(descriptor_set, "Position", "lane").type_name = Some(".meridian.v1.Origin".into())
+            },
             "field meridian.v1.Position.lane",
         ),
         (
             "a field is repeated",
-            |set| find_field(set, "Position", "offset").label = Some(Label::Repeated.into()),
+            |descriptor_set| {
+                find_field(descriptor_set, "Position", "offset").label = Some(Label::Repeated.into())
+            },
             "field meridian.v1.Position.offset",
         ),
         (
             "a field is no longer optional",
-            |set| {
-                let key = find_field(set, "Event", "key");
-                (key.proto3_optional, key.oneof_index) = (None, None);
+            |descriptor_set| {
+                let key_field = find_field(descriptor_set, "Event", "key");
+                (key_field.proto3_optional, key_field.oneof_index) = (None, None);
             },
             "field meridian.v1.Event.key",
         ),
         (
             "a field becomes optional",
-            |set| find_field(set, "Position", "offset").proto3_optional = Some(true),
+            |descriptor_set| find_field(descriptor_set, "Position", "offset").proto3_optional = Some(true),
             "field meridian.v1.Position.offset",
         ),
         (
             "a field leaves its oneof",
-            |set| find_field(set, "SubscribeStart", "cursor").oneof_index = None,
+            |descriptor_set| find_field(descriptor_set, "SubscribeStart", "cursor").oneof_index = None,
             "field meridian.v1.SubscribeStart.cursor",
         ),
         (
             "a field joins a oneof",
-            |set| find_field(set, "SubscribeStart", "credit_bytes").oneof_index = Some(0),
+            |descriptor_set| {
+                find_field(descriptor_set, "SubscribeStart", "credit_bytes").oneof_index = Some(0)
+            },
             "field meridian.v1.SubscribeStart.credit_bytes",
         ),
         (
             "a field changes its JSON name",
-            |set| find_field(set, "Position", "offset").json_name = Some("o".into()),
+            |descriptor_set| find_field(descriptor_set, "Position", "offset").json_name = Some("o".into()),
             "field meridian.v1.Position.offset",
         ),
         (
             "an enum value is removed",
-            |set| {
-                find_message(set, "Durability").enum_type[0].value.retain(|v| v.name() != "LEVEL_REGIONS");
+            |descriptor_set| {
+                find_message(descriptor_set, "Durability").enum_type[0]
+                    .value
+                    .retain(|v| v.name() != "LEVEL_REGIONS");
             },
             "value meridian.v1.Durability.Level.LEVEL_REGIONS",
         ),
         (
             "an enum value is renumbered",
-            |set| {
-                find_message(set, "Durability").enum_type[0].value[2].number = Some(9);
+            |descriptor_set| {
+                find_message(descriptor_set, "Durability").enum_type[0].value[2].number = Some(9);
             },
             "value meridian.v1.Durability.Level.LEVEL_REGIONS = 2",
         ),
         (
             "an enum is removed",
-            |set| find_message(set, "Link").enum_type.clear(),
+            |descriptor_set| find_message(descriptor_set, "Link").enum_type.clear(),
             "enum meridian.v1.Link.State",
         ),
         (
             "a message is removed",
-            |set| {
-                for file in &mut set.file {
+            |descriptor_set| {
+                for file in &mut descriptor_set.file {
                     file.message_type.retain(|m| m.name() != "Gap");
                 }
             },
@@ -284,8 +299,8 @@ fn detects_every_kind_of_breaking_change() {
         ),
         (
             "a reservation is given up",
-            |set| {
-                let message = find_message(set, "Event");
+            |descriptor_set| {
+                let message = find_message(descriptor_set, "Event");
                 message.reserved_name.clear();
                 message.reserved_range.clear();
             },
@@ -293,8 +308,8 @@ fn detects_every_kind_of_breaking_change() {
         ),
         (
             "a method is removed",
-            |set| {
-                for service in set.file.iter_mut().flat_map(|file| &mut file.service) {
+            |descriptor_set| {
+                for service in descriptor_set.file.iter_mut().flat_map(|file| &mut file.service) {
                     service.method.retain(|m| m.name() != "Subscribe");
                 }
             },
@@ -302,8 +317,8 @@ fn detects_every_kind_of_breaking_change() {
         ),
         (
             "a service is removed",
-            |set| {
-                for file in &mut set.file {
+            |descriptor_set| {
+                for file in &mut descriptor_set.file {
                     file.service.retain(|s| s.name() != "PeerService");
                 }
             },
@@ -311,34 +326,40 @@ fn detects_every_kind_of_breaking_change() {
         ),
         (
             "a method takes another message",
-            |set| find_method(set, "Publish").input_type = Some(".meridian.v1.Event".into()),
+            |descriptor_set| {
+                find_method(descriptor_set, "Publish").input_type = Some(".meridian.v1.Event".into())
+            },
             "method meridian.v1.EventService.Publish",
         ),
         (
             "a method answers another message",
-            |set| find_method(set, "Publish").output_type = Some(".meridian.v1.Event".into()),
+            |descriptor_set| {
+                find_method(descriptor_set, "Publish").output_type = Some(".meridian.v1.Event".into())
+            },
             "method meridian.v1.EventService.Publish",
         ),
         (
             "a method streams its requests",
-            |set| find_method(set, "Publish").client_streaming = Some(true),
+            |descriptor_set| find_method(descriptor_set, "Publish").client_streaming = Some(true),
             "method meridian.v1.EventService.Publish",
         ),
         (
             "a method streams its answers no more",
-            |set| find_method(set, "Subscribe").server_streaming = Some(false),
+            |descriptor_set| find_method(descriptor_set, "Subscribe").server_streaming = Some(false),
             "method meridian.v1.EventService.Subscribe",
         ),
         (
             "the package is renamed",
-            |set| set.file.iter_mut().for_each(|f| f.package = Some("meridian.v2".into())),
+            |descriptor_set| {
+                descriptor_set.file.iter_mut().for_each(|f| f.package = Some("meridian.v2".into()))
+            },
             "service meridian.v1.EventService",
         ),
     ];
     let mut old_schema = current_descriptors();
     // Reserve a field name, so that one of the test cases can remove the reservation.
     find_message(&mut old_schema, "Event").reserved_name.push("partition_key".to_owned());
-    for (description, change, expected_prefix) in changes {
+    for (description, change, expected_prefix) in breaking_changes {
         let mut new_schema = old_schema.clone();
         change(&mut new_schema);
         let (broken_facts, _) = diff_schemas(&old_schema, &new_schema);
@@ -354,26 +375,26 @@ fn reports_additions_as_non_breaking() {
     let additions: &[(&str, SchemaChange, &str)] = &[
         (
             "a field",
-            |set| {
-                let mut field = find_field(set, "Event", "value").clone();
+            |descriptor_set| {
+                let mut field = find_field(descriptor_set, "Event", "value").clone();
                 (field.name, field.number) = (Some("more".into()), Some(40));
-                find_message(set, "Event").field.push(field);
+                find_message(descriptor_set, "Event").field.push(field);
             },
             "field meridian.v1.Event.more",
         ),
         (
             "a oneof's member",
-            |set| {
-                let mut field = find_field(set, "SubscribeStart", "time_ms").clone();
+            |descriptor_set| {
+                let mut field = find_field(descriptor_set, "SubscribeStart", "time_ms").clone();
                 (field.name, field.number) = (Some("hlc".into()), Some(41));
-                find_message(set, "SubscribeStart").field.push(field);
+                find_message(descriptor_set, "SubscribeStart").field.push(field);
             },
             "field meridian.v1.SubscribeStart.hlc",
         ),
         (
             "an enum value",
-            |set| {
-                let values = &mut find_message(set, "Durability").enum_type[0].value;
+            |descriptor_set| {
+                let values = &mut find_message(descriptor_set, "Durability").enum_type[0].value;
                 let mut value = values[0].clone();
                 (value.name, value.number) = (Some("LEVEL_MORE".into()), Some(8));
                 values.push(value);
@@ -382,21 +403,24 @@ fn reports_additions_as_non_breaking() {
         ),
         (
             "a method",
-            |set| {
-                let mut method = find_method(set, "Publish").clone();
+            |descriptor_set| {
+                let mut method = find_method(descriptor_set, "Publish").clone();
                 method.name = Some("PublishMore".into());
-                let event_service =
-                    set.file.iter_mut().flat_map(|f| &mut f.service).find(|s| s.name() == "EventService");
+                let event_service = descriptor_set
+                    .file
+                    .iter_mut()
+                    .flat_map(|f| &mut f.service)
+                    .find(|s| s.name() == "EventService");
                 event_service.expect("EventService exists").method.push(method);
             },
             "method meridian.v1.EventService.PublishMore",
         ),
         (
             "a message",
-            |set| {
-                let mut gap = find_message(set, "Gap").clone();
-                gap.name = Some("Hole".into());
-                set.file[0].message_type.push(gap);
+            |descriptor_set| {
+                let mut gap_message = find_message(descriptor_set, "Gap").clone();
+                gap_message.name = Some("Hole".into());
+                descriptor_set.file[0].message_type.push(gap_message);
             },
             "message meridian.v1.Hole",
         ),

@@ -1,8 +1,8 @@
 //! Queues replicated frames that arrive with or after a checkpoint.
 //!
-//! A leader or a link's source sends a checkpoint in place of frames that it has dropped. The queue yields runs of
-//! ordinary frames, and one checkpoint at a time. A checkpoint is installed only after everything before it is applied,
-//! and no frame may overtake it.
+//! A checkpoint is a frame that the sender (a leader or another region) sends in place of frames that it has deleted.
+//! The queue yields runs of ordinary frames, and one checkpoint at a time. A checkpoint is installed only after all
+//! earlier frames are applied, and no frame may overtake it.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ use meridian_types::{LeaderEpoch, NodeId, Seq};
 pub enum FrameSource {
     /// A cross-region link, which sends the origin's frames to the leader of a mirror.
     Link,
-    /// The shard's leader, with the last seq that it has committed.
+    /// The shard's leader, with the log position of its last committed frame.
     Leader(NodeId, Seq),
 }
 

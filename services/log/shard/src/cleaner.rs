@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use meridian_storage::compaction::{Compaction, CompactionError};
 use meridian_storage::index::{DeadBytes, Index, IndexError};
-use meridian_storage::{Entry, FrameLocation, WriterHandle, lower_priority};
+use meridian_storage::{Entry, FrameLocation, WriterHandle, lower_thread_priority};
 use meridian_types::{Clock, Seq, ShardId, Timestamp};
 
 use crate::compaction_throttle::CompactionThrottle;
 use crate::disk_pressure::{DiskFullPolicy, DiskPressure, EarlyDrop};
-use crate::lane_starts::{OldestEventCache, drop_before};
+use crate::lane_starts::{OldestEventCache, trim_lane_before};
 use crate::retention_clock::{RetentionClock, add_duration};
 use crate::{ReadError, Reader, RetentionLookup};
 
@@ -28,7 +28,7 @@ const COMPACTION_STEP_BYTES: usize = 128 * 1024;
 /// Scanning all lanes uses at most 1/N of a core, unless space is low.
 const SCAN_CPU_DIVISOR: u32 = 200;
 /// The delay between scans is at most this multiple of the configured interval.
-const MAX_INTERVAL_FACTOR: u32 = 6;
+const MAX_SCAN_DELAY_FACTOR: u32 = 6;
 /// Initial and maximum backoff for a file that cannot be compacted now. The backoff doubles after each attempt.
 const RETRY_BACKOFF_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 /// Minimum number of files that a compaction must free before it may use the reserved disk space. On a full disk it
@@ -78,12 +78,12 @@ pub(crate) struct Cleaner {
     pub writer: WriterHandle,
     pub retention_lookup: RetentionLookup,
     oldest_event_cache: OldestEventCache,
-    pressure: DiskPressure,
-    /// Maps each volume file that is compacted but not yet released to the number of the last write round (one write
-    /// and fsync) in it.
+    disk_pressure: DiskPressure,
+    /// The volume files that are compacted but not yet released. Maps each file's number to the number of its last
+    /// write round (one write and fsync).
     pub compacted_files: BTreeMap<u64, u64>,
     /// Files to compact in this pass.
-    due_files: Vec<u64>,
+    files_to_compact: Vec<u64>,
     /// Files that could not be compacted, each with its next retry time and current backoff.
     retry_schedule: HashMap<u64, (Instant, Duration)>,
     retention_clock: RetentionClock,
@@ -104,9 +104,9 @@ impl Cleaner {
         disk_full_policy: DiskFullPolicy,
     ) -> Self {
         reader.retention_holds().init(applied_marks(reader.index()).unwrap_or_default());
-        let pressure =
+        let disk_pressure =
             DiskPressure::new(reader.clone(), writer.clone(), retention_lookup.clone(), disk_full_policy);
-        let (oldest_event_cache, compacted_files, due_files, retry_schedule) = Default::default();
+        let (oldest_event_cache, compacted_files, files_to_compact, retry_schedule) = Default::default();
         let (retention_clock, throttle) = Default::default();
         let (now, is_space_low, is_out_of_space) = (Timestamp(0), false, false);
         Self {
@@ -115,9 +115,9 @@ impl Cleaner {
             writer,
             retention_lookup,
             oldest_event_cache,
-            pressure,
+            disk_pressure,
             compacted_files,
-            due_files,
+            files_to_compact,
             retry_schedule,
             retention_clock,
             throttle,
@@ -140,23 +140,24 @@ impl Cleaner {
         let is_full = self.writer.is_full() && lacks_space();
         self.reader.retention_holds().begin_pass(now, applied_marks(self.reader.index())?, is_full);
         let live_bytes = self.trim_expired(now, &mut report)?;
-        let shortfall_bytes = self.pressure.space_shortfall(live_bytes);
-        report.early_drops = self.pressure.drop_oldest(shortfall_bytes, &mut self.oldest_event_cache, now)?;
+        let shortfall_bytes = self.disk_pressure.space_shortfall(live_bytes);
+        report.early_drops =
+            self.disk_pressure.drop_oldest(shortfall_bytes, &mut self.oldest_event_cache, now)?;
         for early_drop in &report.early_drops {
             report.deleted_events += early_drop.events();
             report.deleted_bytes += early_drop.bytes;
         }
         let (active_file, _) = self.reader.volume().write_position();
-        let mut files_to_compact = self.select_due_files(now, active_file, shortfall_bytes);
+        let mut files_to_compact = self.select_files_to_compact(now, active_file, shortfall_bytes);
         if files_to_compact.contains(&active_file) {
-            // Make the writer switch to a new file, so that the active one can be compacted later. Skip this on a full
-            // disk, because the new file needs space.
+            // Make the writer switch to a new volume file, so that the current file can be compacted later. Skip the
+            // switch on a full disk, because the new file needs space.
             if !self.writer.is_full() {
                 let _ = self.writer.release(&[], &[]);
             }
             files_to_compact.retain(|file| *file != active_file);
         }
-        (self.due_files, self.is_space_low, self.is_out_of_space) =
+        (self.files_to_compact, self.is_space_low, self.is_out_of_space) =
             (files_to_compact.clone(), shortfall_bytes > 0, false);
         self.update_throttle();
         Ok((report, files_to_compact))
@@ -169,7 +170,7 @@ impl Cleaner {
         if is_urgent {
             interval
         } else {
-            (elapsed * SCAN_CPU_DIVISOR).clamp(interval, interval * MAX_INTERVAL_FACTOR)
+            (elapsed * SCAN_CPU_DIVISOR).clamp(interval, interval * MAX_SCAN_DELAY_FACTOR)
         }
     }
 
@@ -182,7 +183,7 @@ impl Cleaner {
                 dead_bytes_by_file.get(file).map_or(0, |dead_bytes_by_file| dead_bytes_by_file.bytes),
             )
         };
-        let bytes_to_rewrite = self.due_files.iter().map(live_bytes_in).sum();
+        let bytes_to_rewrite = self.files_to_compact.iter().map(live_bytes_in).sum();
         self.throttle.update(
             Instant::now(),
             active_file * file_bytes + write_position,
@@ -215,7 +216,7 @@ impl Cleaner {
     fn trim_expired(&mut self, now: Timestamp, report: &mut CleanupReport) -> Result<u64, CompactionError> {
         let mut live_bytes: u64 = 0;
         for (lane, state) in self.reader.index().all_lanes()? {
-            live_bytes += state.bytes.saturating_sub(state.dropped_bytes);
+            live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
             if state.start == state.end {
                 continue;
             }
@@ -232,8 +233,8 @@ impl Cleaner {
             {
                 continue;
             }
-            let start = match retention.retained_start(&self.reader, lane, &state, now) {
-                Ok(start) => start,
+            let retained_start = match retention.retained_start(&self.reader, lane, &state, now) {
+                Ok(retained_start) => retained_start,
                 // Skip a damaged lane. A later pass trims it once it is repaired.
                 Err(ReadError::Volume(error)) => {
                     tracing::debug!(%lane, %error, "skipped retention for a damaged lane until it is repaired");
@@ -241,10 +242,10 @@ impl Cleaner {
                 }
                 Err(ReadError::Index(error)) => return Err(error.into()),
             };
-            let trimmed = drop_before(&self.reader, lane, start, now)?;
-            report.deleted_events += trimmed.events;
-            report.deleted_bytes += trimmed.bytes;
-            live_bytes = live_bytes.saturating_sub(trimmed.bytes);
+            let trim_result = trim_lane_before(&self.reader, lane, retained_start, now)?;
+            report.deleted_events += trim_result.events;
+            report.deleted_bytes += trim_result.bytes;
+            live_bytes = live_bytes.saturating_sub(trim_result.bytes);
             if is_age_only && let Some(state) = self.reader.index().lane(lane)? {
                 self.oldest_event_cache.received_at(&self.reader, lane, state.start)?;
             }
@@ -254,9 +255,9 @@ impl Cleaner {
 
     /// Returns the files with enough dead data, or dead data older than `max_dead_age`, most dead bytes first. If space
     /// is low, files with less dead data are added until `shortfall_bytes` is covered.
-    fn select_due_files(&self, now: Timestamp, active_file: u64, shortfall_bytes: u64) -> Vec<u64> {
+    fn select_files_to_compact(&self, now: Timestamp, active_file: u64, shortfall_bytes: u64) -> Vec<u64> {
         let blocking_files = self.writer.files_blocking_release();
-        let is_deferred =
+        let is_awaiting_retry =
             |file| self.retry_schedule.get(&file).is_some_and(|(retry_at, _)| Instant::now() < *retry_at);
         let mut dead_files = self.reader.index().dead_bytes_by_file();
         if let Some(blocking_files) = blocking_files.clone() {
@@ -266,25 +267,27 @@ impl Cleaner {
             }
         }
         let mut candidates: Vec<(u64, DeadBytes)> = dead_files.into_iter().collect();
-        candidates.retain(|(file, _)| !self.compacted_files.contains_key(file) && !is_deferred(*file));
+        candidates.retain(|(file, _)| !self.compacted_files.contains_key(file) && !is_awaiting_retry(*file));
         candidates.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
         let (is_urgent, mut shortfall_bytes) = (shortfall_bytes > 0, shortfall_bytes);
-        let recent_cutoff = now.0.saturating_sub(millis(self.config.interval * COMPACTION_DELAY_PASSES));
+        let recent_cutoff_ms =
+            now.0.saturating_sub(duration_to_millis(self.config.interval * COMPACTION_DELAY_PASSES));
         let is_still_expiring = |dead: &DeadBytes| {
             !is_urgent
-                && dead.first_dead_at.0 > recent_cutoff
-                && !self.pressure.is_dead_fraction(dead.bytes, 1)
+                && dead.first_dead_at.0 > recent_cutoff_ms
+                && !self.disk_pressure.is_dead_fraction(dead.bytes, 1)
         };
         candidates.retain(|(file, dead)| {
             let has_enough_dead_data = if *file == active_file {
-                // Measure the active file against its full size, because compacting it also wastes its unused space.
+                // For the file being written, compare the dead bytes with the full file size, because compacting the
+                // file also wastes its unwritten space.
                 dead.bytes >= self.writer.file_bytes() / DEAD_FRACTION_DIVISOR
             } else {
-                let reclaimable = self.pressure.reclaimable_bytes(dead.bytes);
-                let frees_space = shortfall_bytes > 0 && reclaimable > 0;
-                shortfall_bytes = shortfall_bytes.saturating_sub(reclaimable);
+                let reclaimable_bytes = self.disk_pressure.reclaimable_bytes(dead.bytes);
+                let frees_space = shortfall_bytes > 0 && reclaimable_bytes > 0;
+                shortfall_bytes = shortfall_bytes.saturating_sub(reclaimable_bytes);
                 frees_space
-                    || (self.pressure.is_dead_fraction(dead.bytes, DEAD_FRACTION_DIVISOR)
+                    || (self.disk_pressure.is_dead_fraction(dead.bytes, DEAD_FRACTION_DIVISOR)
                         && !is_still_expiring(dead))
             };
             has_enough_dead_data
@@ -294,10 +297,11 @@ impl Cleaner {
         candidates.into_iter().map(|(file, _)| file).collect()
     }
 
-    /// Returns whether compaction may take a file from the reserved disk space: only if the live data of the next
-    /// `MIN_FILES_FOR_RESERVE` due files fits in it.
+    /// Returns whether compaction may use one file of the reserved disk space. It may only if that file can hold the
+    /// live data of the next `MIN_FILES_FOR_RESERVE` files to compact.
     fn should_use_reserve(&self) -> bool {
-        let plans = self.due_files.iter().filter_map(|file| self.plan_compaction(*file).ok().flatten());
+        let plans =
+            self.files_to_compact.iter().filter_map(|file| self.plan_compaction(*file).ok().flatten());
         let live_bytes_per_file: Vec<u64> =
             plans.take(MIN_FILES_FOR_RESERVE).map(|plan| plan.live_bytes()).collect();
         live_bytes_per_file.len() == MIN_FILES_FOR_RESERVE
@@ -306,7 +310,7 @@ impl Cleaner {
 
     /// Returns whether the dead data is older than `max_dead_age`.
     fn is_overdue(&self, dead: &DeadBytes) -> bool {
-        self.now.0 >= dead.first_dead_at.0.saturating_add(millis(self.config.max_dead_age))
+        self.now.0 >= dead.first_dead_at.0.saturating_add(duration_to_millis(self.config.max_dead_age))
     }
 
     /// Plans what to do with each frame of a file. Returns `None` if the file cannot be compacted now.
@@ -323,7 +327,7 @@ impl Cleaner {
         // Scanning the file is CPU-intensive, so run it at low priority.
         let scan_result = thread::scope(|scope| {
             let scan_thread = scope.spawn(|| {
-                lower_priority();
+                lower_thread_priority();
                 self.plan_compaction(file)
             });
             scan_thread.join()
@@ -332,14 +336,14 @@ impl Cleaner {
         while let Some(mut step) = plan.next_step(volume, COMPACTION_STEP_BYTES)? {
             let start = Instant::now();
             let entries = std::mem::take(&mut step.entries);
-            let bytes = entries.iter().map(Entry::encoded_len).sum();
+            let entry_bytes = entries.iter().map(Entry::encoded_len).sum();
             let Some(locations) = self.write_with_priority(&entries) else {
                 self.is_out_of_space = self.is_space_low || self.writer.is_full();
                 return Ok(None);
             };
             index.apply_compaction(step.shard, &step.into_result(&locations), self.now)?;
             if !self.writer.is_full() {
-                thread::sleep(self.throttle.pause_after(bytes, start.elapsed(), self.is_space_low));
+                thread::sleep(self.throttle.pause_after(entry_bytes, start.elapsed(), self.is_space_low));
             }
         }
         Ok(Some(plan.last_round_number()))
@@ -358,8 +362,8 @@ impl Cleaner {
         }
     }
 
-    /// Returns whether to release the compacted files now. Usually at least two are needed, because releasing creates
-    /// one new file.
+    /// Returns whether to release the compacted files now. A release creates one new file, so it usually waits until
+    /// there are at least two to release.
     pub fn should_release(&self) -> bool {
         let dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
         let is_overdue = |file| {
@@ -394,7 +398,7 @@ impl Cleaner {
     }
 }
 
-fn millis(duration: Duration) -> u64 {
+fn duration_to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -24,15 +24,15 @@ pub(crate) struct CompactionThrottle {
 impl CompactionThrottle {
     /// Updates the target rate from the bytes ever written to the volume, the bytes stored in it now, and the bytes
     /// that compaction still has to rewrite.
-    pub fn update(&mut self, now: Instant, written_bytes: u64, stored_bytes: u64, due_bytes: u64) {
+    pub fn update(&mut self, now: Instant, written_bytes: u64, stored_bytes: u64, bytes_to_rewrite: u64) {
         let previous_sample = self.last_sample.replace((written_bytes, now));
         let growth_bytes_per_sec = previous_sample.map_or(0.0, |(previous_sample, sampled_at)| {
-            let seconds = now.saturating_duration_since(sampled_at).as_secs_f64().max(0.001);
-            written_bytes.saturating_sub(previous_sample) as f64 / seconds
+            let elapsed_secs = now.saturating_duration_since(sampled_at).as_secs_f64().max(0.001);
+            written_bytes.saturating_sub(previous_sample) as f64 / elapsed_secs
         });
-        let (due_bytes, stored_bytes) = (due_bytes as f64, (stored_bytes as f64).max(1.0));
-        self.target_bytes_per_sec = (due_bytes / COMPACTION_TARGET_SECS)
-            .max(due_bytes * growth_bytes_per_sec / (MAX_GROWTH_RATIO * stored_bytes));
+        let (bytes_to_rewrite, stored_bytes) = (bytes_to_rewrite as f64, (stored_bytes as f64).max(1.0));
+        self.target_bytes_per_sec = (bytes_to_rewrite / COMPACTION_TARGET_SECS)
+            .max(bytes_to_rewrite * growth_bytes_per_sec / (MAX_GROWTH_RATIO * stored_bytes));
     }
 
     /// Returns how long to pause after writing `bytes` in `elapsed`.
@@ -55,10 +55,10 @@ mod tests {
     const WRITE_TIME: Duration = Duration::from_millis(1);
 
     /// Returns a throttle that has observed ten seconds of writes at `bytes_per_sec`.
-    fn throttle_for(bytes_per_sec: u64, stored_bytes: u64, due_bytes: u64) -> CompactionThrottle {
+    fn throttle_for(bytes_per_sec: u64, stored_bytes: u64, bytes_to_rewrite: u64) -> CompactionThrottle {
         let (mut throttle, now) = (CompactionThrottle::default(), Instant::now());
-        throttle.update(now, 0, stored_bytes, due_bytes);
-        throttle.update(now + Duration::from_secs(10), bytes_per_sec * 10, stored_bytes, due_bytes);
+        throttle.update(now, 0, stored_bytes, bytes_to_rewrite);
+        throttle.update(now + Duration::from_secs(10), bytes_per_sec * 10, stored_bytes, bytes_to_rewrite);
         throttle
     }
 

@@ -1,7 +1,8 @@
-//! Computes digests of lane ranges for `verify`, many in one pass, reading frames in their order on disk.
+//! Computes digests of many lane ranges in one pass over the disk, for the `verify` command.
 //!
-//! Each frame is read once, bypassing this process's caches and, where possible, the page cache. A pass reads at most
-//! [`MAX_GAP_BYTES`] of unrelated data between two frames, and buffers at most one extent.
+//! Each frame is read once, in disk order, bypassing this process's caches and, where possible, the page cache. A pass
+//! reads at most [`MAX_GAP_BYTES`] of unrelated data between two frames, and buffers at most one extent (a run of
+//! nearby frames).
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -18,9 +19,9 @@ const MAX_EXTENT_BYTES: u64 = 256 * 1024;
 /// Largest gap between two frames, in bytes, that one disk read spans. Reading such a gap is no slower than starting a
 /// separate read.
 const MAX_GAP_BYTES: u64 = 16 * 1024;
-/// Number of index rows buffered across all lanes of a pass. `ROWS_PER_LANE_BOUNDS` gives the minimum and maximum for
-/// each lane.
-const MAX_BUFFERED_ROWS: usize = 128 * 1024;
+/// The maximum number of index entries that a digest pass buffers across all lanes. `ROWS_PER_LANE_BOUNDS` gives the
+/// minimum and maximum for each lane.
+const MAX_BUFFERED_INDEX_ROWS: usize = 128 * 1024;
 const ROWS_PER_LANE_BOUNDS: (usize, usize) = (32, 1024);
 
 /// The frames of a lane whose first offset is in `[start, end)`.
@@ -61,27 +62,27 @@ pub struct DigestTotals {
 /// A single pass over the disk that digests many lane ranges.
 pub struct DigestPass {
     reader: Reader,
-    ranges: Vec<RangeState>,
+    ranges: Vec<RangeDigestState>,
     /// Min-heap of each unfinished range's next frame: its location on disk, and the index of the range.
     next_frames: BinaryHeap<Reverse<(FrameLocation, usize)>>,
     progress: DigestTotals,
 }
 
 /// The digest state of one lane range.
-struct RangeState {
+struct RangeDigestState {
     range: LaneRange,
     hasher: blake3::Hasher,
     digest: LaneDigest,
     /// An error that prevents reading the range now, but does not mean that it is damaged.
     error: Option<ReadError>,
-    /// The index row of the next frame to read. `buffered_rows` holds the following rows in reverse order.
+    /// The index entry of the next frame to read. `buffered_rows` holds the following entries, in reverse order.
     next_frame: Option<IndexedFrame>,
     buffered_rows: Vec<IndexedFrame>,
     /// The first offset that has not been looked up in the index.
     lookup_offset: Offset,
 }
 
-impl RangeState {
+impl RangeDigestState {
     fn new(range: LaneRange) -> Self {
         Self {
             range,
@@ -96,13 +97,13 @@ impl RangeState {
 
     /// Moves to the range's next frame, fetching more index rows when the buffer is empty.
     fn advance(&mut self, index: &Index, rows_per_lookup: usize) {
-        self.next_frame = self.next_row(index, rows_per_lookup).unwrap_or_else(|error| {
+        self.next_frame = self.next_indexed_frame(index, rows_per_lookup).unwrap_or_else(|error| {
             self.error = Some(error.into());
             None
         });
     }
 
-    fn next_row(
+    fn next_indexed_frame(
         &mut self,
         index: &Index,
         rows_per_lookup: usize,
@@ -150,20 +151,20 @@ impl RangeState {
 
 impl DigestPass {
     pub fn new(reader: Reader, ranges: &[LaneRange]) -> Self {
-        let range_states = ranges.iter().copied().map(RangeState::new).collect();
-        let mut pass = Self {
+        let range_states = ranges.iter().copied().map(RangeDigestState::new).collect();
+        let mut digest_pass = Self {
             reader,
             ranges: range_states,
             next_frames: BinaryHeap::new(),
             progress: DigestTotals::default(),
         };
-        (0..ranges.len()).for_each(|range_index| pass.advance(range_index));
-        pass
+        (0..ranges.len()).for_each(|range_index| digest_pass.advance(range_index));
+        digest_pass
     }
 
     fn advance(&mut self, range_index: usize) {
         let (min, max) = ROWS_PER_LANE_BOUNDS;
-        let rows_per_lookup = (MAX_BUFFERED_ROWS / self.ranges.len()).clamp(min, max);
+        let rows_per_lookup = (MAX_BUFFERED_INDEX_ROWS / self.ranges.len()).clamp(min, max);
         self.ranges[range_index].advance(self.reader.index(), rows_per_lookup);
         self.next_frames
             .extend(self.ranges[range_index].next_frame.map(|row| Reverse((row.location, range_index))));
@@ -171,24 +172,28 @@ impl DigestPass {
 
     /// Reads and digests the next extent (a run of nearby frames on disk). Returns `false` if none is left.
     pub fn step(&mut self) -> bool {
-        let mut rows: Vec<(usize, IndexedFrame)> = Vec::new();
+        let mut frames_to_read: Vec<(usize, IndexedFrame)> = Vec::new();
         while let Some(&Reverse((location, range_index))) = self.next_frames.peek() {
             if self.ranges[range_index].has_stopped() {
                 self.next_frames.pop();
                 continue;
             }
-            if let (Some((_, first_row)), Some((_, last_row))) = (rows.first(), rows.last())
-                && !extends_extent(first_row.location, last_row.location, location)
+            if let (Some((_, first_row)), Some((_, last_row))) =
+                (frames_to_read.first(), frames_to_read.last())
+                && !fits_in_same_read(first_row.location, last_row.location, location)
             {
                 break;
             }
             self.next_frames.pop();
-            rows.extend(self.ranges[range_index].next_frame.take().map(|row| (range_index, row)));
+            frames_to_read.extend(self.ranges[range_index].next_frame.take().map(|row| (range_index, row)));
             self.advance(range_index);
         }
-        let (Some((_, first_row)), Some((_, last_row))) = (rows.first(), rows.last()) else { return false };
+        let (Some((_, first_row)), Some((_, last_row))) = (frames_to_read.first(), frames_to_read.last())
+        else {
+            return false;
+        };
         let extent = self.reader.volume().read_extent(first_row.location, last_row.location);
-        for (range_index, row) in rows {
+        for (range_index, row) in frames_to_read {
             self.digest_frame(&extent, range_index, &row);
         }
         true
@@ -206,7 +211,7 @@ impl DigestPass {
                 return;
             }
             Err(error) => Err(error.to_string()),
-            Ok(frame) => self.reader.check_against_row(frame, range_slot.range.lane, row),
+            Ok(frame) => self.reader.check_against_index(frame, range_slot.range.lane, row),
         };
         match frame {
             Ok(frame) => {
@@ -225,13 +230,13 @@ impl DigestPass {
     /// Returns the digests in the order of the requested ranges. An error means that the index could not be read, or
     /// that the volume is temporarily unreadable.
     pub fn finish(self) -> Vec<Result<LaneDigest, ReadError>> {
-        self.ranges.into_iter().map(RangeState::finish).collect()
+        self.ranges.into_iter().map(RangeDigestState::finish).collect()
     }
 }
 
 /// Returns whether the next frame is close enough on disk to be fetched in the same read as the frames collected so
 /// far.
-fn extends_extent(
+fn fits_in_same_read(
     first_location: FrameLocation,
     last_location: FrameLocation,
     next_location: FrameLocation,
@@ -244,16 +249,20 @@ fn extends_extent(
 }
 
 impl Reader {
-    /// Checks that `frame` is the one that the index row describes. If not, quarantines the row's frame and returns the
+    /// Checks that `frame` matches its index entry `row`. On a mismatch, quarantines the indexed frame and returns the
     /// reason.
-    fn check_against_row(&self, frame: Frame, lane: Lane, row: &IndexedFrame) -> Result<Frame, String> {
+    fn check_against_index(&self, frame: Frame, lane: Lane, row: &IndexedFrame) -> Result<Frame, String> {
         let header = &frame.header;
         let frame_identity = (header.shard_id(), header.seq, header.lane(), header.base_offset);
         if frame_identity == (row.shard, row.seq, lane, row.base_offset) {
             Ok(frame)
         } else {
             self.quarantine().add(row.shard, row.seq..=row.seq);
-            Err(format!("the index is corrupt: its entry points to the wrong frame (frame {} of shard {})", header.seq, header.shard_id()))
+            Err(format!(
+                "the index is corrupt: its entry points to the wrong frame (frame {} of shard {})",
+                header.seq,
+                header.shard_id()
+            ))
         }
     }
 }

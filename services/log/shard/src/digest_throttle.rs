@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// While the volume is being written, the pause after a digest read is this multiple of the read's duration.
-const PAUSE_FACTOR: u32 = 3;
+const PAUSE_TO_READ_RATIO: u32 = 3;
 /// Caps the pause, so that a single disk stall does not suspend digests for long.
 const MAX_DIGEST_PAUSE: Duration = Duration::from_millis(250);
 /// The volume counts as being written for this long after the last write.
@@ -23,10 +23,10 @@ impl DigestThrottle {
         if self.volume_end.replace(volume_end).is_some_and(|previous_end| previous_end != volume_end) {
             self.last_write_at = Some(now);
         }
-        let is_writing = self
+        let is_volume_busy = self
             .last_write_at
             .is_some_and(|last_write_at| now.duration_since(last_write_at) < WRITE_ACTIVITY_WINDOW);
-        if is_writing { (elapsed * PAUSE_FACTOR).min(MAX_DIGEST_PAUSE) } else { Duration::ZERO }
+        if is_volume_busy { (elapsed * PAUSE_TO_READ_RATIO).min(MAX_DIGEST_PAUSE) } else { Duration::ZERO }
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use meridian_storage::lower_priority;
+use meridian_storage::lower_thread_priority;
 use tokio::sync::oneshot;
 
 use crate::{DigestPass, DigestTotals, LaneDigest, LaneRange, ReadError, Reader};
@@ -35,12 +35,12 @@ impl Reader {
     ) -> Option<Vec<Result<LaneDigest, ReadError>>> {
         let (result_tx, result_rx) = oneshot::channel();
         let reader = self.clone();
-        let work = move || {
-            lower_priority();
+        let run_digests = move || {
+            lower_thread_priority();
             let digests = reader.digest_while(&ranges, priority, on_progress, || !result_tx.is_closed());
             let _ = digests.map(|digests| result_tx.send(digests));
         };
-        if let Err(error) = std::thread::Builder::new().name("digest".to_owned()).spawn(work) {
+        if let Err(error) = std::thread::Builder::new().name("digest".to_owned()).spawn(run_digests) {
             tracing::warn!(%error, "no thread is available to compute the digest");
         }
         result_rx.await.ok()
@@ -75,14 +75,14 @@ impl Reader {
         Some(digests)
     }
 
-    /// Runs one disk read of the pass, then pauses while holding the throttle's lock, so that concurrent digests load
-    /// the disk no more than one does.
+    /// Performs one disk read of a digest pass, and then pauses. The throttle's lock is held throughout, so that
+    /// concurrent digests together load the disk no more than a single digest.
     fn throttled_step(&self, pass: &mut DigestPass, priority: DigestPriority) -> bool {
         let mut throttle = self.digest_throttle().lock();
-        let start = Instant::now();
+        let read_start = Instant::now();
         let has_more = pass.step();
         let now = Instant::now();
-        let pause = throttle.pause_after(now.duration_since(start), self.volume().write_position(), now);
+        let pause = throttle.pause_after(now.duration_since(read_start), self.volume().write_position(), now);
         if has_more && priority == DigestPriority::Background && !pause.is_zero() {
             std::thread::sleep(pause);
         }

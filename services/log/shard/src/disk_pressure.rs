@@ -9,7 +9,7 @@ use meridian_storage::WriterHandle;
 use meridian_storage::index::IndexError;
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
-use crate::lane_starts::{OldestEventCache, drop_before};
+use crate::lane_starts::{OldestEventCache, trim_lane_before};
 use crate::{MirroredThrough, Reader, RetentionLookup};
 
 /// Minimum free space, in volume files, so that compaction has space to rewrite live frames.
@@ -17,9 +17,9 @@ const MIN_HEADROOM_FILES: u64 = 4;
 /// Headroom for new writes is at most 1/N of the stored bytes.
 const MAX_HEADROOM_DIVISOR: u64 = 4;
 /// A file is not worth compacting if less than 1/N of its frame bytes are dead.
-const MIN_DEAD_DIVISOR: u64 = 20;
-/// Early deletion removes 1/N of a volume file's size from a lane at a time, and then picks the lane with the oldest
-/// events again.
+const MIN_DEAD_FRACTION_DIVISOR: u64 = 20;
+/// When events are deleted early to free space, each step removes 1/N of a volume file's size from the lane with the
+/// oldest events.
 const CHUNKS_PER_FILE: u64 = 64;
 /// Maximum number of frames deleted from a lane at a time.
 const MAX_CHUNK_FRAMES: usize = 1024;
@@ -67,8 +67,8 @@ pub(crate) struct DiskPressure {
     written_bytes: Option<u64>,
     /// Bytes retained by all lanes.
     live_bytes: u64,
-    /// Estimated frame bytes in one volume file. The rest of the file is padding of write rounds, which dominates if
-    /// events arrive one at a time.
+    /// The estimated bytes of frames in one volume file. The remainder of a file is the padding after each disk write,
+    /// which dominates if events arrive one at a time.
     frame_bytes_per_file: u64,
     /// Whether the last pass could not delete enough events early.
     cannot_free_enough: bool,
@@ -104,11 +104,11 @@ impl DiskPressure {
             scale_down(file_bytes, live_bytes.saturating_add(dead_bytes), volume.stored_bytes());
         let (active_file, write_position) = volume.write_position();
         let total_written_bytes = active_file * file_bytes + write_position;
-        let recent_bytes = total_written_bytes
+        let recently_written_bytes = total_written_bytes
             .saturating_sub(self.written_bytes.replace(total_written_bytes).unwrap_or(total_written_bytes));
         // A disk error is ignored here, because the volume writer reports it.
         self.writer
-            .shortfall_bytes(required_headroom(file_bytes, recent_bytes, volume.stored_bytes()))
+            .shortfall_bytes(required_headroom(file_bytes, recently_written_bytes, volume.stored_bytes()))
             .unwrap_or(0)
     }
 
@@ -120,7 +120,7 @@ impl DiskPressure {
     /// Returns the space freed by compacting a file with `dead_bytes` of dead data, or 0 if that is not worthwhile.
     pub fn reclaimable_bytes(&self, dead_bytes: u64) -> u64 {
         let live_bytes = self.frame_bytes_per_file.saturating_sub(dead_bytes);
-        if self.is_dead_fraction(dead_bytes, MIN_DEAD_DIVISOR) {
+        if self.is_dead_fraction(dead_bytes, MIN_DEAD_FRACTION_DIVISOR) {
             self.writer.file_bytes() - live_bytes
         } else {
             0
@@ -139,7 +139,7 @@ impl DiskPressure {
             return Ok(early_drops);
         };
         // Subtract the space that compaction is about to reclaim, so that no more events are deleted than necessary.
-        // The active file is excluded because it frees none.
+        // Exclude the file being written, because compacting it frees no space.
         let (last, _) = self.reader.volume().write_position();
         let dead_files =
             self.reader.index().dead_bytes_by_file().into_iter().filter(|(file, _)| *file != last);
@@ -162,15 +162,15 @@ impl DiskPressure {
             // Use the current time if the frame's header is unreadable, because a damaged frame is deleted too.
             let last_received_at =
                 self.reader.header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
-            let trimmed = drop_before(&self.reader, lane, new_start, now)?;
-            (bytes, events) = (bytes + trimmed.bytes, events + trimmed.events);
+            let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
+            (bytes, events) = (bytes + trim_result.bytes, events + trim_result.events);
             early_drops.push(EarlyDrop {
                 lane,
                 start_offset: start,
                 end_offset: new_start,
                 first_received_at: received_at,
                 last_received_at,
-                bytes: trimmed.bytes,
+                bytes: trim_result.bytes,
             });
             if let Some(received_at) = oldest_event_cache.received_at(&self.reader, lane, new_start)? {
                 lanes.push(Reverse((received_at, lane, new_start, shard)));
@@ -183,8 +183,8 @@ impl DiskPressure {
                 "the disk is nearly full: deleted the oldest events before their retention expired"
             );
         }
-        let was_stuck = std::mem::replace(&mut self.cannot_free_enough, bytes < target_bytes);
-        if self.cannot_free_enough && !was_stuck {
+        let could_not_free_enough = std::mem::replace(&mut self.cannot_free_enough, bytes < target_bytes);
+        if self.cannot_free_enough && !could_not_free_enough {
             tracing::warn!(
                 missing = target_bytes - bytes,
                 "the disk is nearly full, and no more events can be deleted early. The remaining events \
@@ -207,16 +207,16 @@ impl DiskPressure {
                 .is_some_and(|retention| retention.max_age.is_some() || retention.retained_bytes.is_some())
                 && let Some(received_at) = oldest_event_cache.received_at(&self.reader, lane, state.start)?
             {
-                live_bytes += state.bytes.saturating_sub(state.dropped_bytes);
+                live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
                 lanes.push(Reverse((received_at, lane, state.start, state.shard)));
             }
         }
-        let frees_space = live_bytes >= self.live_bytes / MIN_DEAD_DIVISOR;
+        let frees_space = live_bytes >= self.live_bytes / MIN_DEAD_FRACTION_DIVISOR;
         Ok(if frees_space { lanes } else { LanesByAgeHeap::new() })
     }
 
-    /// Returns a lane's start offset after deleting one chunk of mirrored frames, and the seq of the chunk's last
-    /// frame. `None` if none of its frames are mirrored.
+    /// Picks the next chunk of a lane to delete early, from the frames that other regions have mirrored. Returns the
+    /// lane's new start offset and the seq of the chunk's last frame, or `None` if no frame is mirrored.
     fn next_chunk(
         &self,
         lane: Lane,
@@ -245,10 +245,10 @@ fn scale_down(value: u64, numerator: u64, denominator: u64) -> u64 {
     if numerator < denominator { u64::try_from(scaled).unwrap_or(value) } else { value }
 }
 
-/// Returns the free space to maintain: twice the bytes written since the last pass, because deleted data frees its
-/// space only by the next pass.
-fn required_headroom(file_bytes: u64, recent_bytes: u64, stored_bytes: u64) -> u64 {
-    recent_bytes
+/// Returns the free space to maintain: twice the bytes written since the last cleaner pass, because deleting data frees
+/// its space only one pass later.
+fn required_headroom(file_bytes: u64, recently_written_bytes: u64, stored_bytes: u64) -> u64 {
+    recently_written_bytes
         .saturating_mul(2)
         .min(stored_bytes / MAX_HEADROOM_DIVISOR)
         .max(MIN_HEADROOM_FILES * file_bytes)

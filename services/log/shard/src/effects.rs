@@ -1,6 +1,6 @@
 //! Derives a frame's index updates from its bytes alone, without using a clock or the catalog.
 
-use meridian_batch::{BatchView, Marker, Sequence};
+use meridian_batch::{BatchView, Sequence, TransactionMarker};
 use meridian_storage::index::{FrameEffects, ProducerBatch, TransactionStep};
 use meridian_storage::{Frame, FrameKind, FrameLocation};
 use meridian_types::Timestamp;
@@ -33,9 +33,9 @@ pub fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
             }
         });
     let max_timestamp = Timestamp(u64::try_from(view.max_timestamp()).unwrap_or(0));
-    let transaction = match Marker::from_batch(&view) {
-        Some(Marker { producer, transaction_number, is_committed, .. }) => {
-            Some(TransactionStep::End { producer, number: transaction_number, is_committed })
+    let transaction = match TransactionMarker::from_batch(&view) {
+        Some(TransactionMarker { producer, transaction_number, is_committed, .. }) => {
+            Some(TransactionStep::End { producer, transaction_number, is_committed })
         }
         None => view
             .is_transactional()

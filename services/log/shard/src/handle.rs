@@ -7,23 +7,23 @@ use meridian_storage::Frame;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::pending_requests::{PublishError, Reply};
-use crate::{Ack, Election, FenceResponse, Message, Progress, Publish, Quarantine, Rejection};
+use crate::pending_requests::{PublishError, PublishReply};
+use crate::{Ack, Election, FenceResponse, Message, Progress, Publish, PublishRejection, Quarantine};
 
 /// A reserved slot in a shard's request queue.
 pub struct QueuePermit<'a>(mpsc::Permit<'a, Request>);
 
 impl QueuePermit<'_> {
     /// Enqueues a batch in the reserved slot.
-    pub fn publish(self, publish: Publish, reply: Box<dyn Reply>) {
+    pub fn publish(self, publish: Publish, reply: Box<dyn PublishReply>) {
         self.0.send(Request::Publish(publish, reply));
     }
 }
 
 pub(crate) enum Request {
-    Publish(Publish, Box<dyn Reply>),
-    StoreRows(TenantId, Bytes, Box<dyn Reply>),
-    Read(oneshot::Sender<Result<Seq, Rejection>>),
+    Publish(Publish, Box<dyn PublishReply>),
+    StoreRows(TenantId, Bytes, Box<dyn PublishReply>),
+    Read(oneshot::Sender<Result<Seq, PublishRejection>>),
     Mirror(LeaderEpoch, Vec<Frame>),
     Fence(LeaderEpoch, oneshot::Sender<FenceResponse>),
     LatestEpoch(LeaderEpoch, bool),
@@ -62,7 +62,7 @@ impl ShardHandle {
     pub async fn begin_publish(
         &self,
         publish: Publish,
-    ) -> Result<oneshot::Receiver<Result<Ack, Rejection>>, PublishError> {
+    ) -> Result<oneshot::Receiver<Result<Ack, PublishRejection>>, PublishError> {
         let (reply, response) = oneshot::channel();
         self.reserve().await?.publish(publish, Box::new(reply));
         Ok(response)
@@ -76,8 +76,9 @@ impl ShardHandle {
         self.requests.reserve().await.map(QueuePermit).map_err(|_| PublishError::Stopped)
     }
 
-    /// Stores rows in the log, encoded by [`KeptRow::payload`](meridian_storage::KeptRow::payload), and waits until
-    /// they are committed. They may appear in the index slightly later.
+    /// Writes state rows (such as consumer group state) to the shard log, and waits until they are committed. They may
+    /// appear in the index slightly later. `payload` comes from
+    /// [`KeptRow::payload`](meridian_storage::KeptRow::payload).
     ///
     /// # Errors
     /// [`PublishError`].
@@ -88,13 +89,14 @@ impl ShardHandle {
         response.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
     }
 
-    /// Passes frames that the origin committed, in order, to the mirror's leader in `epoch`. Returns `false` if the
-    /// node is stopping.
-    pub async fn mirror(&self, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
+    /// Passes frames from the origin region to this mirror's leader in `epoch`. The frames must be committed and in
+    /// order. Returns `false` if the node is stopping.
+    pub async fn append_mirrored(&self, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
         self.requests.send(Request::Mirror(epoch, frames)).await.is_ok()
     }
 
-    /// Returns the committed mark. Every publish that was acknowledged on any node before this call is at or below it.
+    /// Returns the seq of the last committed frame, as a linearizable read: the result covers every publish that any
+    /// node acknowledged before this call.
     ///
     /// # Errors
     /// [`PublishError`] if this node is not the leader, or is stopping.
@@ -112,8 +114,9 @@ impl ShardHandle {
         response.await.ok()
     }
 
-    /// Tells a damaged replica the latest epoch that placement has started, and whether the shard has never had a
-    /// leader. Placement must have been queried since this process started. Returns `false` if the node is stopping.
+    /// Tells a damaged replica the epoch of the shard's latest election, and whether the shard has never had a leader.
+    /// Both must have been fetched from the placement group since this process started. Returns `false` if the node is
+    /// stopping.
     pub async fn notify_latest_epoch(&self, epoch: LeaderEpoch, never_led: bool) -> bool {
         self.requests.send(Request::LatestEpoch(epoch, never_led)).await.is_ok()
     }
@@ -123,19 +126,19 @@ impl ShardHandle {
         self.requests.send(Request::Elected(election)).await.is_ok()
     }
 
-    /// Tells the replica that the replica set has settled without this node. `epoch` is the latest epoch started.
-    /// Returns `false` if the node is stopping.
+    /// Tells the replica that this node has been removed from the shard's replica set. `epoch` is that of the latest
+    /// election. Returns `false` if the node is stopping.
     pub async fn notify_removed(&self, epoch: LeaderEpoch) -> bool {
         self.requests.send(Request::Removed(epoch)).await.is_ok()
     }
 
     /// Delivers a message from another replica. Returns `false` if the node is stopping.
-    pub async fn deliver(&self, node: NodeId, message: Message) -> bool {
+    pub async fn deliver_peer_message(&self, node: NodeId, message: Message) -> bool {
         self.requests.send(Request::PeerMessage(node, message)).await.is_ok()
     }
 
-    /// Reports a new connection to `node`. If that node leads the shard, the replica probes it again. Returns `false`
-    /// if this node is stopping.
+    /// Reports a new connection to `node`. If that node leads the shard, the replica asks it again where their logs
+    /// match. Returns `false` if this node is stopping.
     pub async fn notify_connected(&self, node: NodeId) -> bool {
         self.requests.send(Request::Connected(node)).await.is_ok()
     }

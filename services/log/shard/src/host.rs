@@ -22,7 +22,7 @@ use crate::cleaner::{Cleaner, CleanerConfig};
 use crate::disk_pressure::DiskFullPolicy;
 use crate::task::{PartitionCounts, PendingFrame, ShardTask};
 use crate::{
-    OpenPlan, Peers, Placement, Reader, Recovery, RepairError, Replica, RetentionLookup, ShardHandle,
+    OpenPlan, Peers, Placement, Reader, RecoveredState, RepairError, Replica, RetentionLookup, ShardHandle,
     ShardKind, ShardTotals, TailCache, VerifiedFrames, frame_effects, tail,
 };
 
@@ -39,7 +39,7 @@ const FILES_PER_FLUSH: usize = 8;
 pub struct HostConfig {
     pub local_node: NodeId,
     /// Number of times that the node has started on this disk.
-    pub boot: Boot,
+    pub boot_count: Boot,
     /// This node's region and its current incarnation.
     pub local_origin: Origin,
     /// Number of shards of the local origin.
@@ -50,7 +50,7 @@ pub struct HostConfig {
     pub producer_cache_size: usize,
     /// Maximum interval between index flushes, which bounds the replay after a restart.
     pub flush_interval: Duration,
-    /// Idle time after which a shard writes its applied mark to the volume, so that the mark survives a crash.
+    /// Idle time after which a shard writes its last applied seq to the volume, so that this position survives a crash.
     pub applied_mark_delay: Duration,
 }
 
@@ -82,7 +82,7 @@ pub enum OpenError {
 }
 
 /// Resources shared by all shard tasks.
-struct Shared {
+struct SharedResources {
     config: HostConfig,
     index: Arc<Index>,
     volume: VolumeReader,
@@ -94,12 +94,12 @@ struct Shared {
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
     traces: MaybeTraces,
     reader: Reader,
-    tails: Arc<TailCache>,
+    tail_cache: Arc<TailCache>,
 }
 
 /// Owns all shards of a node.
 pub struct ShardHost {
-    shared: Shared,
+    shared: SharedResources,
     shards: Mutex<HashMap<ShardId, ShardHandle>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     promised_epochs: BTreeMap<ShardId, LeaderEpoch>,
@@ -136,8 +136,8 @@ impl ShardHost {
         traces: MaybeTraces,
     ) -> Result<Self, OpenError> {
         let reader = Reader::new(index.clone(), volume.clone());
-        let tails = TailCache::new(config.tail_cache_bytes);
-        let shared = Shared {
+        let tail_cache = TailCache::new(config.tail_cache_bytes);
+        let shared = SharedResources {
             config,
             index,
             volume,
@@ -149,7 +149,7 @@ impl ShardHost {
             on_fatal,
             traces,
             reader,
-            tails,
+            tail_cache,
         };
         let promised_epochs =
             recovered.promises.iter().map(|(&shard, promise)| (shard, promise.epoch)).collect();
@@ -168,16 +168,16 @@ impl ShardHost {
         for (lane, state) in host.shared.index.all_lanes()? {
             lanes.entry(state.shard).or_default().add(lane, &state);
         }
-        let local_shards =
-            (0..config.shard_count).map(|no| ShardId { origin: config.local_origin, no: ShardNo(no) });
+        let local_shards = (0..config.shard_count)
+            .map(|shard_no| ShardId { origin: config.local_origin, no: ShardNo(shard_no) });
         let indexed_shards = host.shared.index.applied_marks()?;
         let mut recovered_shards = recovered.shards;
-        let ids: std::collections::BTreeSet<ShardId> = local_shards
+        let shard_ids: std::collections::BTreeSet<ShardId> = local_shards
             .chain(recovered_shards.keys().copied())
             .chain(indexed_shards.iter().map(|&(shard, _)| shard))
             .chain(host.promised_epochs.keys().copied())
             .collect();
-        for id in ids {
+        for id in shard_ids {
             let handle =
                 host.start_shard(id, lanes.remove(&id).unwrap_or_default(), recovered_shards.remove(&id))?;
             host.shards.lock().insert(id, handle);
@@ -191,12 +191,12 @@ impl ShardHost {
         lanes: LaneSummary,
         recovered_shard: Option<RecoveredShard>,
     ) -> Result<ShardHandle, OpenError> {
-        let Shared { config, index, volume, .. } = &self.shared;
+        let SharedResources { config, index, volume, .. } = &self.shared;
         let kind = if shard.origin == config.local_origin { ShardKind::Origin } else { ShardKind::Mirror };
-        let applied = index.applied_mark(shard)?;
+        let applied_mark = index.applied_mark(shard)?;
         let promised_epoch = self.promised_epochs.get(&shard).copied().unwrap_or_default();
         let recover_replica = |lanes: &LaneSummary| -> Result<Replica, OpenError> {
-            let recovery = Recovery {
+            let recovery = RecoveredState {
                 applied: index.applied_mark(shard)?,
                 next_offsets: lanes.next_offsets.clone(),
                 promised_epoch,
@@ -204,7 +204,7 @@ impl ShardHost {
             Ok(Replica::recover(
                 shard,
                 config.local_node,
-                config.boot,
+                config.boot_count,
                 kind,
                 recovery,
                 config.producer_cache_size,
@@ -212,11 +212,11 @@ impl ShardHost {
         };
         let mut lanes = lanes;
         let mut replica = recover_replica(&lanes)?;
-        let mut tail = self.shared.tails.new_tail();
-        let mut unapplied: VecDeque<PendingFrame> = VecDeque::new();
-        let applied_seq = applied.map_or(Seq::ZERO, |mark| mark.seq);
+        let mut tail = self.shared.tail_cache.new_tail();
+        let mut unapplied_frames: VecDeque<PendingFrame> = VecDeque::new();
+        let applied_seq = applied_mark.map_or(Seq::ZERO, |mark| mark.seq);
         if let Some(recovered_shard) = &recovered_shard {
-            self.shared.reader.relocate(shard, &recovered_shard.moved_frames)?;
+            self.shared.reader.update_frame_locations(shard, &recovered_shard.moved_frames)?;
         }
         let is_past_incarnation = OpenPlan::is_past_incarnation(shard, config.local_origin, promised_epoch);
         let mut plan =
@@ -231,17 +231,17 @@ impl ShardHost {
                 }
             };
             if frame.header.kind == FrameKind::Checkpoint {
-                // Apply the earlier frames first. This is safe because a checkpoint is written only after all of them
-                // were applied.
+                // Apply the frames that precede the checkpoint first. This is safe because a checkpoint is written
+                // only after all earlier frames were applied.
                 let earlier_effects: Vec<FrameEffects> =
-                    unapplied.drain(..).map(|frame| frame.effects).collect();
+                    unapplied_frames.drain(..).map(|frame| frame.effects).collect();
                 index.apply(shard, &earlier_effects)?;
                 let dropped_run = DroppedRun::from_checkpoint(&frame)
                     .map_err(|reason| OpenError::Checkpoint(shard, seq, reason))?;
                 index.skip_dropped_run(shard, &dropped_run, location)?;
                 lanes = LaneSummary::from_index(shard, index)?;
                 replica = recover_replica(&lanes)?;
-                tail = self.shared.tails.new_tail();
+                tail = self.shared.tail_cache.new_tail();
                 continue;
             }
             let effects = frame_effects(&frame, location);
@@ -250,7 +250,7 @@ impl ShardHost {
                 plan.mark_broken_at(seq);
                 break;
             }
-            unapplied.push_back(PendingFrame { effects, is_flushed: true, traced: None });
+            unapplied_frames.push_back(PendingFrame { effects, is_flushed: true, trace_timing: None });
             tail.append(tail::UnappliedFrame::OnDisk(seq, location));
         }
         if let Some(damage) = plan.damage_reason {
@@ -284,10 +284,10 @@ impl ShardHost {
             on_fatal: self.shared.on_fatal.clone(),
             traces: self.shared.traces.clone(),
             tail,
-            unapplied,
+            unapplied_frames,
             totals: lanes.totals,
             applied_mark_delay: config.applied_mark_delay,
-            recovered_applied: recovered_shard
+            recovered_applied_seq: recovered_shard
                 .as_ref()
                 .map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied_seq),
         };
@@ -296,7 +296,8 @@ impl ShardHost {
         Ok(handle)
     }
 
-    /// Truncates the unapplied frames of a past incarnation before any reader can see them.
+    /// Truncates a shard's log from `from` on. Used to discard the unapplied frames from before a region restore, so
+    /// that no reader sees them.
     fn discard_from(&self, shard: ShardId, from: Seq) {
         tracing::warn!(%shard, %from, "the shard's region was restored: discarding log entries from before the restore that are not \
          known to be committed");
@@ -332,8 +333,8 @@ impl ShardHost {
 
     /// Returns the ID of the shard that stores the local origin's lane of a partition.
     pub fn local_shard_id(&self, stream: StreamId, partition: Partition) -> ShardId {
-        let no = meridian_types::shard_of(stream, partition, self.shared.config.shard_count);
-        ShardId { origin: self.shared.config.local_origin, no }
+        let shard_no = meridian_types::shard_of(stream, partition, self.shared.config.shard_count);
+        ShardId { origin: self.shared.config.local_origin, no: shard_no }
     }
 
     /// Returns the shard that stores the local origin's lane of a partition, if it is open on this node.
@@ -378,7 +379,7 @@ impl ShardHost {
 
     /// Returns the volume's space and write statistics.
     pub fn volume_usage(&self) -> VolumeUsage {
-        let Shared { index, volume, writer, .. } = &self.shared;
+        let SharedResources { index, volume, writer, .. } = &self.shared;
         VolumeUsage {
             bytes: volume.stored_bytes(),
             dead_bytes: index.dead_bytes_by_file().values().map(|dead| dead.bytes).sum(),
@@ -400,15 +401,15 @@ impl ShardHost {
     /// Flushes the index periodically, and earlier under heavy writes. Never returns.
     pub async fn run_index_flusher(&self) {
         let flush_interval = self.shared.config.flush_interval;
-        let mut ticks = tokio::time::interval(flush_interval.min(FLUSH_POLL_INTERVAL));
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut poll_timer = tokio::time::interval(flush_interval.min(FLUSH_POLL_INTERVAL));
+        poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let replay_points = self.shared.writer.replay_points();
         let (mut last_applied_total, mut last_flush, mut pending_after_flush) =
             (Seq::ZERO.0, Instant::now(), 0);
         loop {
-            ticks.tick().await;
-            // Count only files added since the last flush. The files that it left pending have unapplied frames, and
-            // would otherwise trigger flushes continuously.
+            poll_timer.tick().await;
+            // Count only the volume files added since the last index flush. Files that were still pending after that
+            // flush contain unapplied frames, and counting them would trigger flushes continuously.
             let pending_files = replay_points.pending_count();
             pending_after_flush = pending_files.min(pending_after_flush);
             if last_flush.elapsed() < flush_interval && pending_files < pending_after_flush + FILES_PER_FLUSH
@@ -417,11 +418,11 @@ impl ShardHost {
             }
             last_flush = Instant::now();
             self.shared.volume.evict_idle_spans();
-            let applied_total: u64 = self.all_shards().iter().map(|shard| shard.progress().applied.0).sum();
-            if applied_total == last_applied_total {
+            let applied_seq_sum: u64 = self.all_shards().iter().map(|shard| shard.progress().applied.0).sum();
+            if applied_seq_sum == last_applied_total {
                 continue;
             }
-            last_applied_total = applied_total;
+            last_applied_total = applied_seq_sum;
             self.flush_index().await;
             pending_after_flush = replay_points.pending_count();
         }
@@ -468,19 +469,19 @@ impl ShardHost {
         scan_delay: &mut Duration,
         on_report: impl Fn(crate::CleanupReport),
     ) -> Result<(), CompactionError> {
-        let (clock, start) = (self.shared.clock.clone(), Instant::now());
+        let (clock, compaction_start) = (self.shared.clock.clone(), Instant::now());
         let (report, due_files) = run_blocking(cleaner, move |cleaner| cleaner.trim_all(&*clock)).await?;
         on_report(report);
-        *scan_delay = cleaner.lock().next_scan_delay(start.elapsed());
+        *scan_delay = cleaner.lock().next_scan_delay(compaction_start.elapsed());
         if due_files.is_empty() && !cleaner.lock().should_release() {
             return Ok(());
         }
-        // Frames must be durably applied before their file is compacted.
+        // Flush the index first, because a file may be compacted only after its frames are durably indexed.
         self.flush_index().await;
-        let start = Instant::now();
+        let compaction_start = Instant::now();
         for file in due_files {
             // Stop compacting when the next retention scan is due. The remaining files are compacted in a later pass.
-            if start.elapsed() > config.interval {
+            if compaction_start.elapsed() > config.interval {
                 break;
             }
             match run_blocking(cleaner, move |cleaner| cleaner.compact(file)).await {
@@ -505,15 +506,17 @@ impl ShardHost {
     pub async fn flush_index(&self) {
         let (index, writer) = (self.shared.index.clone(), self.shared.writer.clone());
         let is_damaged = !self.shared.reader.quarantine().first_damaged_per_shard().is_empty();
-        let flush = move || {
+        let run_flush = move || {
             writer.with_free_space(|| {
                 writer.replay_points().save_to(&index, is_damaged).and_then(|()| index.flush())
             })
         };
-        match tokio::task::spawn_blocking(flush).await {
+        match tokio::task::spawn_blocking(run_flush).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => (self.shared.on_fatal)(format!("the index cannot be flushed: {error}")),
-            Err(error) => tracing::warn!(%error, "failed to flush the index to disk: the flush task stopped unexpectedly"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to flush the index to disk: the flush task stopped unexpectedly")
+            }
         }
     }
 
@@ -566,7 +569,7 @@ impl LaneSummary {
 
     fn add(&mut self, lane: Lane, state: &LaneState) {
         self.next_offsets.insert((lane.stream, lane.partition), state.end);
-        self.totals.events += state.events;
-        self.totals.bytes += state.bytes;
+        self.totals.events += state.total_events;
+        self.totals.bytes += state.total_bytes;
     }
 }

@@ -32,19 +32,21 @@ pub struct Publish {
     pub partitioning: Option<KeyPartitioning>,
 }
 
-/// A request to store [`KeptRow`](meridian_storage::KeptRow)s in the log.
+/// A request to write state rows ([`KeptRow`](meridian_storage::KeptRow)), such as consumer group state, to the shard
+/// log.
 #[derive(Clone, Debug)]
 pub struct StoreRows {
     pub request: RequestId,
-    /// The tenant that owns the rows.
+    /// The tenant that owns the state rows.
     pub tenant: TenantId,
-    /// The rows, encoded as a frame payload.
+    /// The state rows, encoded as a frame payload.
     pub payload: Bytes,
 }
 
-/// Describes a partition that was chosen from the keys of a batch's events.
+/// Describes how a batch's partition was chosen from its event keys.
 ///
-/// If the stream has gained partitions since then, a duplicate is still acknowledged, but a new batch is not stored.
+/// If the stream has gained partitions since the choice, a duplicate batch is still acknowledged, but a new batch is
+/// not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyPartitioning {
     /// The partition count that the client used to choose the partition.
@@ -76,7 +78,7 @@ pub struct Election {
     pub epoch: LeaderEpoch,
     /// The elected node.
     pub leader: NodeId,
-    /// The leader's start count when it was elected. If the node restarts, it may not lead in this epoch.
+    /// The leader node's boot count at the election. If the node restarts, it may no longer lead in this epoch.
     pub boot: Boot,
     /// The replica set for this epoch.
     pub replica_set: ReplicaSet,
@@ -85,23 +87,24 @@ pub struct Election {
 /// An input to the replica's state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Placement has started an election. The replica promises not to act in a lower epoch, and reports its log end.
+    /// The placement group has started a leader election. The replica must promise not to act in a lower epoch, and
+    /// report its log end.
     Fence {
         /// The epoch of the election.
         epoch: LeaderEpoch,
     },
     /// The replica's promise not to act below this epoch is now synced to the volume.
     Promised { epoch: LeaderEpoch },
-    /// The latest epoch that placement has started for this shard, queried since this process started.
+    /// The epoch of the shard's latest election, fetched from the placement group since this process started.
     ///
-    /// A damaged replica waits for this, because it may have lost its promises. None of them can be higher than this
-    /// epoch.
+    /// A damaged replica may have lost its election promises. It waits for this epoch, because no lost promise can be
+    /// higher.
     LatestEpoch {
         epoch: LeaderEpoch,
         /// Whether the shard has never had a leader, so that no frame was ever written.
         never_led: bool,
     },
-    /// The volume has synced the record that the log is no longer in doubt (possibly missing frames).
+    /// The volume has synced a record stating that the log is complete again after damage.
     DoubtCleared,
     /// The volume records that the log was applied up to this seq.
     RecoveredAppliedMark(Seq),
@@ -126,14 +129,14 @@ pub enum Input {
     },
     /// A client's batch.
     Publish(Publish),
-    /// Rows with the state of this region's consumer groups.
+    /// A request to write state rows, such as consumer group state, to the shard log.
     StoreRows(StoreRows),
-    /// A linearizable read of the committed mark.
+    /// A linearizable read of the last committed seq.
     Read { request: RequestId },
     /// A frame that the origin committed, from a mirror link.
     Mirror {
-        /// The mirror leader's epoch when the link requested the frame. Frames requested in an earlier epoch are
-        /// ignored, because those before them may not have been appended.
+        /// The mirror leader's epoch when the link requested the frame. A frame requested in an earlier epoch is
+        /// ignored, because its predecessors may not have been appended.
         epoch: LeaderEpoch,
         frame: Frame,
     },
@@ -141,12 +144,13 @@ pub enum Input {
     Flushed {
         seq: Seq,
         /// The frame's chain hash, used to ignore the report if the frame has since been truncated and replaced.
-        chain: ChainHash,
+        chain_hash: ChainHash,
     },
     /// The index has applied all frames up to this seq.
     Applied(Seq),
-    /// The volume and the index have skipped a run of frames that the sender had dropped.
-    Skipped(DroppedRun),
+    /// A checkpoint is now in the volume and the index, in place of a run of frames that the sender had already
+    /// deleted.
+    SkippedDroppedRun(DroppedRun),
 }
 
 /// The acknowledgement of a committed publish.
@@ -166,13 +170,15 @@ pub struct Ack {
 
 /// The reason why a publish was not assigned an offset.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Rejection {
+pub enum PublishRejection {
     /// This replica is not the leader, or has not yet applied the first frame of its epoch. A retry finds the leader.
     #[error("this node is not the shard's active leader; try again")]
     NotLeader,
     /// The producer has already written with a newer epoch.
-    #[error("the producer is fenced: its epoch {received} is older than the current epoch {current}; initialise \
-     a new producer")]
+    #[error(
+        "the producer is fenced: its epoch {received} is older than the current epoch {current}; initialise \
+     a new producer"
+    )]
     ProducerFenced {
         /// The batch's producer epoch.
         received: ProducerEpoch,
@@ -180,9 +186,7 @@ pub enum Rejection {
         current: ProducerEpoch,
     },
     /// The producer is unknown, but the batch is not its first.
-    #[error(
-        "this producer's state has expired, so duplicates cannot be detected; initialise a new producer"
-    )]
+    #[error("this producer's state has expired, so duplicates cannot be detected; initialise a new producer")]
     ProducerExpired,
     /// The sequence is neither the next one nor that of a recent batch.
     #[error("sequence {received} is out of order: expected {expected}, or a retry of a recent batch")]
@@ -212,8 +216,10 @@ pub enum Rejection {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplicationError {
     /// The frame does not continue this replica's hash chain, so the logs have diverged.
-    #[error("the replica has diverged from its leader: frame {seq} does not follow local frame {last} (the hash \
-     chains differ)")]
+    #[error(
+        "the replica has diverged from its leader: frame {seq} does not follow local frame {last} (the hash \
+     chains differ)"
+    )]
     ChainMismatch {
         /// The seq of the received frame.
         seq: Seq,
@@ -229,7 +235,9 @@ pub enum ReplicationError {
         reason: &'static str,
     },
     /// The shard's leader lacks a frame that this replica knows is committed, so the logs have diverged.
-    #[error("the replica has diverged from its leader: frame {seq} is committed, but is missing from the leader's log")]
+    #[error(
+        "the replica has diverged from its leader: frame {seq} is committed, but is missing from the leader's log"
+    )]
     LeaderMissingFrame {
         /// The committed frame.
         seq: Seq,
@@ -249,7 +257,7 @@ pub enum FenceResponse {
         /// assume that it never had those frames.
         doubt_from: Option<Seq>,
     },
-    /// The replica has already promised a higher epoch, or has acted in this one.
+    /// The replica has already promised a higher epoch, or has already led or followed in the requested epoch.
     Rejected {
         /// The epoch that the rejected fence request asked for.
         epoch: LeaderEpoch,
@@ -265,10 +273,11 @@ pub enum Effect {
     Append(Frame),
     /// Queue a truncation for the volume: every frame after this point is dropped, whether it is written yet or not.
     Truncate {
-        /// The last frame to keep. It counts as synced once the truncation is.
+        /// The last frame to keep. Syncing the truncation also syncs this frame.
         after: LogPoint,
     },
-    /// Write the promise not to act in lower epochs to the volume, and send [`Input::Promised`] once it is synced.
+    /// Write an election promise (not to act in lower epochs) to the volume, and send [`Input::Promised`] once it is
+    /// synced.
     Promise(Promise),
     /// Write to the volume that the log is in doubt: it may lack frames that it reported as flushed. If `from` is
     /// `None`, clear the doubt instead, and send [`Input::DoubtCleared`] once that is synced.
@@ -286,9 +295,9 @@ pub enum Effect {
     /// Send a message to another replica. It may be lost, so a replica that awaits a response asks again on a new
     /// connection.
     Send { to: NodeId, message: Message },
-    /// Stream the committed mark and every frame after `after`, applied or not, to a follower. Replaces any earlier
-    /// feed to that node.
-    Feed {
+    /// Start streaming the commit position and every frame after `after`, applied or not, to a follower. Replaces any
+    /// earlier stream to that node.
+    StartFeeding {
         to: NodeId,
         /// The leader epoch to send with the frames.
         epoch: LeaderEpoch,
@@ -300,7 +309,7 @@ pub enum Effect {
     /// Acknowledge a committed publish.
     Ack { request: RequestId, ack: Ack },
     /// Reject a publish or a read, which had no effect.
-    Reject { request: RequestId, reason: Rejection },
+    Reject { request: RequestId, reason: PublishRejection },
     /// Respond to a read. Every publish acknowledged before the read arrived is at or below `committed`.
     ReadConfirmed {
         request: RequestId,

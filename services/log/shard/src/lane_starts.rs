@@ -44,17 +44,17 @@ impl OldestEventCache {
 }
 
 /// Deletes the whole frames of a lane that end at or before `new_start`.
-pub(crate) fn drop_before(
+pub(crate) fn trim_lane_before(
     reader: &Reader,
     lane: Lane,
     new_start: Offset,
     now: Timestamp,
 ) -> Result<TrimResult, IndexError> {
-    let mut total = TrimResult::default();
+    let mut total_trimmed = TrimResult::default();
     loop {
         let TrimResult { events, bytes, has_more } = reader.index().trim(lane, new_start, now)?;
-        total.events += events;
-        total.bytes += bytes;
+        total_trimmed.events += events;
+        total_trimmed.bytes += bytes;
         if !has_more {
             break;
         }
@@ -62,5 +62,5 @@ pub(crate) fn drop_before(
     if let Some(state) = reader.index().lane(lane)? {
         reader.evict_trimmed(&state, lane);
     }
-    Ok(total)
+    Ok(total_trimmed)
 }

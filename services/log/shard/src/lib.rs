@@ -54,24 +54,24 @@ pub use effects::frame_effects;
 pub use handle::{QueuePermit, ShardHandle};
 pub use host::{HostConfig, OpenError, ShardHost, VolumeUsage};
 pub use io::{
-    Ack, Effect, Election, FenceResponse, Input, KeyPartitioning, Publish, Rejection, ReplicationError,
-    RequestId, StoreRows,
+    Ack, Effect, Election, FenceResponse, Input, KeyPartitioning, Publish, PublishRejection,
+    ReplicationError, RequestId, StoreRows,
 };
 pub use marks::Marks;
 pub use message::{LogPoint, Message};
 pub use open_plan::OpenPlan;
 pub use past_producers::find_past_producer;
 pub use peers::{NoPeers, Peers};
-pub use pending_requests::{PublishError, Reply};
-pub use placement::{GroupPlacement, Placement, SoleReplica};
+pub use pending_requests::{PublishError, PublishReply};
+pub use placement::{GroupPlacement, Placement, SingleNodePlacement};
 pub use producers::{ProducerCache, SequenceCheck};
 pub use progress::{Progress, ShardTotals};
 pub use quarantine::Quarantine;
 pub use read::{LaneFrames, ReadError, Reader};
 pub use repair::{DamagedRange, RepairError, RepairVerifier, VerifiedFrames};
-pub use replica::{Recovery, Replica, ShardKind};
+pub use replica::{RecoveredState, Replica, ShardKind};
 pub use replica_set::ReplicaSet;
 pub use retention::{LaneRetention, RetentionLookup};
 pub use retention_holds::{MirroredThrough, RetentionHolds};
-pub use tail::{Tail, TailCache};
+pub use tail::{LogTail, TailCache};
 pub use task::PartitionCounts;

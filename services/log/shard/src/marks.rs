@@ -4,16 +4,16 @@ use meridian_types::Seq;
 
 use crate::invariants;
 
-/// How far a replica's log has been appended, flushed, committed and applied. The trimmed and checkpointed marks are
-/// kept by the index.
+/// The positions up to which a replica's log has been appended, flushed, committed and applied. The index tracks the
+/// trimmed and checkpointed positions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// The last frame handed to the volume.
     pub appended: Seq,
     /// The last frame that is synced to this node's disk.
     pub flushed: Seq,
-    /// The last frame on stable storage at a majority. It advances only once a majority has a frame of the leader's
-    /// epoch.
+    /// The last frame that a majority of the replicas has on disk. As in Raft, it advances only once a majority has a
+    /// frame of the current leader's epoch.
     pub committed: Seq,
     /// The last frame whose effects are in the index.
     pub applied: Seq,

@@ -30,10 +30,10 @@ impl LogPoint {
 /// A message between two replicas of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// From the leader: announces its leadership, so that followers resend the probes that it ignored before it was
-    /// elected.
+    /// A new leader announces itself, so that followers resend any `Probe` that it ignored before its election.
     NewLeader { epoch: LeaderEpoch },
-    /// From a follower: asks whether the leader has `point`. The first probe is for the follower's log end.
+    /// A follower asks whether the leader's log contains `point`, to find where their logs match. The follower starts
+    /// with its own log end.
     Probe {
         /// The epoch of the leader that the sender follows.
         epoch: LeaderEpoch,
@@ -43,9 +43,9 @@ pub enum Message {
         /// Whether damage may have destroyed frames that the follower reported as flushed. If so, the leader must
         /// discard the follower's earlier flush reports.
         in_doubt: bool,
-        /// Whether `point` is known to be committed or to come from this leader. If so, a leader that has since dropped
-        /// the frame need not compare it.
-        is_trusted: bool,
+        /// Whether `point` is known to be committed or to come from this leader. If so, the leader accepts the point
+        /// even if it has since deleted that frame.
+        is_known_to_match: bool,
     },
     /// From the leader: it does not have the probed point. A common point may exist at or below `leader_point`.
     Mismatch {
@@ -71,10 +71,10 @@ pub enum Message {
         epoch: LeaderEpoch,
         /// Consecutive frames, in seq order.
         frames: Vec<Frame>,
-        /// The leader's committed mark.
+        /// The seq of the leader's last committed frame.
         committed: Seq,
     },
-    /// From the leader: its committed mark.
+    /// The leader announces how far the log is committed.
     Committed {
         epoch: LeaderEpoch,
         /// The last committed frame.

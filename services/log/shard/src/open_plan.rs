@@ -16,7 +16,7 @@ pub struct OpenPlan {
     /// Whether damage may have destroyed the record of an election promise. See
     /// [`crate::Replica::set_promise_maybe_lost`].
     pub promise_maybe_lost: bool,
-    /// The frames in the volume above the applied mark, in order.
+    /// The frames in the volume that are not yet applied to the index, in order.
     pub frames_to_replay: Vec<(Seq, FrameLocation)>,
     /// The first seq to truncate from the volume.
     pub discard_from: Option<Seq>,
@@ -27,17 +27,17 @@ pub struct OpenPlan {
 impl OpenPlan {
     /// Plans the opening of a shard that is applied up to `applied`.
     ///
-    /// `has_hidden_damage` means that the volume has a damaged area with unknown contents. For `is_past`, see
-    /// [`OpenPlan::is_past_incarnation`].
+    /// `has_hidden_damage` means that the volume has a damaged area with unknown contents. `is_past_incarnation` is the
+    /// result of [`OpenPlan::is_past_incarnation`].
     pub fn new(
         recovered: Option<&RecoveredShard>,
         applied: Seq,
         has_hidden_damage: bool,
-        is_past: bool,
+        is_past_incarnation: bool,
     ) -> Self {
         let mut plan = Self::default();
         match recovered {
-            Some(recovered) => plan.add_recovered(recovered, applied, is_past),
+            Some(recovered) => plan.add_recovered(recovered, applied, is_past_incarnation),
             None if applied > Seq::ZERO => {
                 plan.damaged_seqs.insert(Seq::ZERO.next()..=applied);
                 plan.add_doubt(
@@ -56,29 +56,30 @@ impl OpenPlan {
         plan
     }
 
-    /// Returns whether the shard belongs to an ended incarnation of this region, and this disk has not been opened
-    /// since it ended.
+    /// Returns whether the shard predates a restore of this region, and this disk has not been opened since that
+    /// restore.
     ///
-    /// The promised epoch shows this: a replica accepts frames only after a promise, and all frames accepted since the
-    /// incarnation ended were committed.
-    pub fn is_past_incarnation(shard: ShardId, local_origin: Origin, promised: LeaderEpoch) -> bool {
+    /// The promised epoch tells whether the disk was opened: a replica accepts frames only after a new promise. All
+    /// frames accepted since the restore were committed.
+    pub fn is_past_incarnation(shard: ShardId, local_origin: Origin, first_epoch_of: LeaderEpoch) -> bool {
         let next_incarnation =
             Origin { incarnation: Incarnation(shard.origin.incarnation.0.saturating_add(1)), ..shard.origin };
-        shard.origin.is_past(local_origin) && promised <= next_incarnation.epochs_after()
+        shard.origin.is_past(local_origin) && first_epoch_of <= next_incarnation.epochs_after()
     }
 
-    fn add_recovered(&mut self, recovered: &RecoveredShard, applied: Seq, is_past: bool) {
-        let end = recovered.end_seq;
+    fn add_recovered(&mut self, recovered: &RecoveredShard, applied: Seq, is_past_incarnation: bool) {
+        let recovered_end_seq = recovered.end_seq;
         for range in &recovered.missing_seqs {
             self.damaged_seqs.insert(*range.start()..=applied.min(*range.end()));
         }
-        // Frames after a gap above the applied mark must not be applied, so put the log in doubt from the gap.
+        // If unapplied frames are missing, the frames after the gap must not be applied. Mark the log as untrustworthy
+        // from the gap on.
         if let Some(range) = recovered.missing_seqs.iter().find(|range| *range.end() > applied) {
             let from = (*range.start()).max(applied.next());
             self.add_doubt(from, "the volume is damaged: frames of this shard are missing");
         }
-        if end < applied {
-            self.damaged_seqs.insert(end.next()..=applied);
+        if recovered_end_seq < applied {
+            self.damaged_seqs.insert(recovered_end_seq.next()..=applied);
             for (seq, _) in &recovered.moved_frames {
                 self.damaged_seqs.remove(*seq..=*seq);
             }
@@ -105,25 +106,24 @@ impl OpenPlan {
                  with its leader yet",
             );
         }
-        if is_past {
-            // Discard the frames above the applied mark, because they can no longer be proven committed and so must
-            // not reach another region (invariant 4). Any that already did are mirrored back. Use the higher of the
-            // volume's and the index's marks, because the index may lag.
-            let known_applied = recovered.applied_seq.max(applied);
+        if is_past_incarnation {
+            // Discard the unapplied frames: after a restore they cannot be proven committed, so they must not reach
+            // another region (invariant 4). Frames that another region already has are mirrored back. Take the higher
+            // applied position of the volume and the index, because the index may lag.
+            let highest_applied_seq = recovered.applied_seq.max(applied);
             self.frames_to_replay =
-                recovered.frames.iter().copied().take_while(|(seq, _)| *seq <= known_applied).collect();
-            self.discard_from = (end > known_applied).then_some(known_applied.next());
+                recovered.frames.iter().copied().take_while(|(seq, _)| *seq <= highest_applied_seq).collect();
+            self.discard_from =
+                (recovered_end_seq > highest_applied_seq).then_some(highest_applied_seq.next());
         } else {
             self.frames_to_replay.clone_from(&recovered.frames);
         }
     }
 
-    /// Puts the log in doubt from `seq`, where a replayed frame is unreadable or does not follow its predecessor.
+    /// Marks the log as untrustworthy from `seq` on, because the frame there is unreadable or does not follow its
+    /// predecessor.
     pub fn mark_broken_at(&mut self, seq: Seq) {
-        self.add_doubt(
-            seq,
-            "the shard's log is damaged: all data after the damaged position is quarantined",
-        );
+        self.add_doubt(seq, "the shard's log is damaged: all data after the damaged position is quarantined");
     }
 
     fn add_doubt(&mut self, from: Seq, reason: &'static str) {
@@ -152,9 +152,9 @@ mod tests {
     }
 
     #[test]
-    fn quarantines_below_applied_mark_and_doubts_above() {
-        let missing = RecoveredShard { missing_seqs: vec![Seq(2)..=Seq(3)], ..recovered_shard(6..=9) };
-        let plan_below_mark = OpenPlan::new(Some(&missing), Seq(5), false, false);
+    fn quarantines_applied_damage_and_distrusts_unapplied_damage() {
+        let shard_with_gap = RecoveredShard { missing_seqs: vec![Seq(2)..=Seq(3)], ..recovered_shard(6..=9) };
+        let plan_below_mark = OpenPlan::new(Some(&shard_with_gap), Seq(5), false, false);
         assert_eq!(
             (
                 damaged_ranges(&plan_below_mark),
@@ -163,8 +163,8 @@ mod tests {
             ),
             (vec![(2, 3)], None, 4)
         );
-        let missing = RecoveredShard { missing_seqs: vec![Seq(4)..=Seq(7)], ..recovered_shard(6..=9) };
-        let plan_across_mark = OpenPlan::new(Some(&missing), Seq(5), false, false);
+        let shard_with_gap = RecoveredShard { missing_seqs: vec![Seq(4)..=Seq(7)], ..recovered_shard(6..=9) };
+        let plan_across_mark = OpenPlan::new(Some(&shard_with_gap), Seq(5), false, false);
         assert_eq!(
             (damaged_ranges(&plan_across_mark), plan_across_mark.doubt_from),
             (vec![(4, 5)], Some(Seq(6)))
@@ -173,61 +173,64 @@ mod tests {
 
     #[test]
     fn doubt_starts_at_lowest_affected_seq() {
-        let missing_and_unsure = RecoveredShard {
+        let shard_damaged_twice = RecoveredShard {
             missing_seqs: vec![Seq(8)..=Seq(8)],
             unsure_from: Some(Seq(4)),
             ..recovered_shard(4..=9)
         };
-        assert_eq!(OpenPlan::new(Some(&missing_and_unsure), Seq(3), true, false).doubt_from, Some(Seq(4)));
+        assert_eq!(OpenPlan::new(Some(&shard_damaged_twice), Seq(3), true, false).doubt_from, Some(Seq(4)));
     }
 
     #[test]
     fn past_incarnation_is_discarded_only_once() {
         let origin = |incarnation| Origin { incarnation: Incarnation(incarnation), ..Origin::default() };
         let shard = ShardId { origin: origin(2), ..ShardId::default() };
-        let promised = |incarnation| origin(incarnation).epochs_after().next();
-        for (local_origin, promised, is_past) in [
-            (2, promised(2), false),
-            (3, promised(2), true),
+        let first_epoch_of = |incarnation| origin(incarnation).epochs_after().next();
+        for (local_origin, first_epoch_of, is_past_incarnation) in [
+            (2, first_epoch_of(2), false),
+            (3, first_epoch_of(2), true),
             (3, LeaderEpoch(0), true),
-            (3, promised(3), false),
-            (4, promised(3), false),
-            (4, promised(2), true),
+            (3, first_epoch_of(3), false),
+            (4, first_epoch_of(3), false),
+            (4, first_epoch_of(2), true),
         ] {
             assert_eq!(
-                OpenPlan::is_past_incarnation(shard, origin(local_origin), promised),
-                is_past,
-                "{local_origin} {promised:?}"
+                OpenPlan::is_past_incarnation(shard, origin(local_origin), first_epoch_of),
+                is_past_incarnation,
+                "{local_origin} {first_epoch_of:?}"
             );
         }
     }
 
     #[test]
     fn hidden_damage_and_recorded_doubt_put_log_in_doubt() {
-        let maybe_hidden =
+        let maybe_damaged_shard =
             RecoveredShard { unsure_from: Some(Seq(3)), doubt_from: Some(Seq(7)), ..recovered_shard(6..=9) };
-        assert_eq!(OpenPlan::new(Some(&maybe_hidden), Seq(5), true, false).doubt_from, Some(Seq(6)));
-        let doubt = RecoveredShard { doubt_from: Some(Seq(7)), ..recovered_shard(6..=9) };
-        assert_eq!(OpenPlan::new(Some(&doubt), Seq(5), false, false).doubt_from, Some(Seq(7)));
-        let short_log = OpenPlan::new(Some(&recovered_shard(1..=3)), Seq(5), false, false);
-        assert_eq!((damaged_ranges(&short_log), short_log.doubt_from), (vec![(4, 5)], Some(Seq(6))));
+        assert_eq!(OpenPlan::new(Some(&maybe_damaged_shard), Seq(5), true, false).doubt_from, Some(Seq(6)));
+        let shard_with_doubt = RecoveredShard { doubt_from: Some(Seq(7)), ..recovered_shard(6..=9) };
+        assert_eq!(OpenPlan::new(Some(&shard_with_doubt), Seq(5), false, false).doubt_from, Some(Seq(7)));
+        let short_log_plan = OpenPlan::new(Some(&recovered_shard(1..=3)), Seq(5), false, false);
+        assert_eq!(
+            (damaged_ranges(&short_log_plan), short_log_plan.doubt_from),
+            (vec![(4, 5)], Some(Seq(6)))
+        );
         assert_eq!(OpenPlan::new(None, Seq::ZERO, true, false).doubt_from, Some(Seq(1)));
         assert_eq!(OpenPlan::new(None, Seq::ZERO, false, false).doubt_from, None);
         assert_eq!(damaged_ranges(&OpenPlan::new(None, Seq(4), false, false)), [(1, 4)]);
     }
 
-    /// A hidden frame was stored again and the log was truncated to it, so nothing after it can be missing.
+    /// A frame lost to damage was rewritten, and the log was truncated after it, so no later frame can be missing.
     #[test]
     fn truncated_log_is_not_in_doubt() {
         let location = FrameLocation { file_number: 1, byte_offset: 4096, len: 100 };
-        let moved = RecoveredShard {
+        let shard_with_moved_frame = RecoveredShard {
             end_seq: Seq(1),
             moved_frames: vec![(Seq(1), location)],
             ..RecoveredShard::default()
         };
-        assert_eq!(OpenPlan::new(Some(&moved), Seq(1), true, false).doubt_from, None);
-        let short_log = RecoveredShard { end_seq: Seq::ZERO, ..moved };
-        assert_eq!(OpenPlan::new(Some(&short_log), Seq(1), true, false).doubt_from, Some(Seq(2)));
+        assert_eq!(OpenPlan::new(Some(&shard_with_moved_frame), Seq(1), true, false).doubt_from, None);
+        let short_log_plan = RecoveredShard { end_seq: Seq::ZERO, ..shard_with_moved_frame };
+        assert_eq!(OpenPlan::new(Some(&short_log_plan), Seq(1), true, false).doubt_from, Some(Seq(2)));
     }
 
     #[test]

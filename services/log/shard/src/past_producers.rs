@@ -3,7 +3,7 @@
 use meridian_storage::index::{Index, IndexError, ProducerState};
 use meridian_types::{Incarnation, Lane, Origin, ProducerId};
 
-/// Returns a producer's state from the newest earlier incarnation of the region that knows it.
+/// Looks up a producer's state from before a region restore, searching the newest earlier incarnation first.
 ///
 /// A partition keeps its shard number across incarnations, so the earlier shard is on this node if both shards have the
 /// same replica set.

@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use meridian_types::Seq;
 use tokio::sync::oneshot;
 
-use crate::{Ack, Rejection, RequestId};
+use crate::{Ack, PublishRejection, RequestId};
 
 /// The reason why a publish was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// The batch was rejected and was not assigned an offset.
     #[error(transparent)]
-    Rejected(#[from] Rejection),
+    Rejected(#[from] PublishRejection),
     /// The node is stopping. The batch may or may not have been stored.
     #[error("the node is stopping")]
     Stopped,
@@ -22,29 +22,29 @@ pub enum PublishError {
 const MAX_COMPLETED_SLOTS: usize = 1024;
 
 /// Receives the result of a publish. If it is dropped without a result, the node is stopping.
-pub trait Reply: Send {
+pub trait PublishReply: Send {
     /// Returns whether the caller is still waiting. A publish that is abandoned before the shard dequeues it is not
     /// stored.
     fn is_awaited(&self) -> bool;
 
     /// Delivers the result. Runs on the shard's task, so it must not block.
-    fn complete(self: Box<Self>, result: Result<Ack, Rejection>);
+    fn complete(self: Box<Self>, result: Result<Ack, PublishRejection>);
 }
 
-impl Reply for oneshot::Sender<Result<Ack, Rejection>> {
+impl PublishReply for oneshot::Sender<Result<Ack, PublishRejection>> {
     fn is_awaited(&self) -> bool {
         !self.is_closed()
     }
 
-    fn complete(self: Box<Self>, result: Result<Ack, Rejection>) {
+    fn complete(self: Box<Self>, result: Result<Ack, PublishRejection>) {
         let _ = self.send(result);
     }
 }
 
 /// The reply channel of a pending request.
 pub(crate) enum Responder {
-    Publish(Box<dyn Reply>),
-    Read(oneshot::Sender<Result<Seq, Rejection>>),
+    Publish(Box<dyn PublishReply>),
+    Read(oneshot::Sender<Result<Seq, PublishRejection>>),
 }
 
 /// Pending requests by ID. Optimised for requests that complete roughly in arrival order.
@@ -68,12 +68,12 @@ impl PendingRequests {
 
     /// Removes and returns the responder for `request`.
     pub fn take(&mut self, request: RequestId) -> Option<Responder> {
-        let is_before = |(other_id, _): &(RequestId, Option<Responder>)| other_id.0 < request.0;
-        let position = match self.slots.front()? {
+        let has_lower_id = |(other_id, _): &(RequestId, Option<Responder>)| other_id.0 < request.0;
+        let slot_index = match self.slots.front()? {
             (front, _) if *front == request => 0,
-            _ => self.slots.partition_point(is_before),
+            _ => self.slots.partition_point(has_lower_id),
         };
-        let (_, responder) = self.slots.get_mut(position).filter(|(id, _)| *id == request)?;
+        let (_, responder) = self.slots.get_mut(slot_index).filter(|(id, _)| *id == request)?;
         let responder = responder.take()?;
         self.pending_count -= 1;
         while self.slots.pop_front_if(|(_, front)| front.is_none()).is_some() {}

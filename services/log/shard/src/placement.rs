@@ -6,11 +6,11 @@ use crate::{Election, ReplicaSet};
 
 /// Decides whether a starting shard elects itself or waits for the region's placement group.
 pub trait Placement: Send + Sync + 'static {
-    /// Returns a self-election in an epoch above everything that the shard has promised or written, or `None` to wait
-    /// for the placement group.
+    /// Returns an election that this node wins by itself, or `None` to wait for the placement group. The election's
+    /// epoch is higher than any that the shard has promised or written.
     ///
-    /// A restarted process must call this again, because an election from an earlier boot is not valid for it.
-    fn start_election(&self, shard: ShardId, promised: LeaderEpoch, end: LogEnd) -> Option<Election>;
+    /// A restarted process must call this again, because an election is valid only until the leader restarts.
+    fn start_election(&self, shard: ShardId, promised: LeaderEpoch, log_end: LogEnd) -> Option<Election>;
 }
 
 /// Placement by the region's placement group, which announces each result. A shard never starts an election itself.
@@ -23,19 +23,20 @@ impl Placement for GroupPlacement {
     }
 }
 
-/// Placement for a single-node region: the node leads every shard, each time in the next epoch.
+/// Placement for a single-node region: the node leads every shard, in a new epoch after each start.
 ///
-/// The epoch is never lower than the boot number, because damage may hide a promise and an epoch must not be reused.
+/// The epoch is never lower than the boot count, so that an epoch is not reused even if disk damage has destroyed the
+/// record of it.
 #[derive(Clone, Copy, Debug)]
-pub struct SoleReplica {
+pub struct SingleNodePlacement {
     pub node: NodeId,
     /// Number of times that the node has started on this disk.
     pub boot: Boot,
 }
 
-impl Placement for SoleReplica {
-    fn start_election(&self, _shard: ShardId, promised: LeaderEpoch, end: LogEnd) -> Option<Election> {
-        let highest_epoch = promised.max(LeaderEpoch(end.epoch.0));
+impl Placement for SingleNodePlacement {
+    fn start_election(&self, _shard: ShardId, promised: LeaderEpoch, log_end: LogEnd) -> Option<Election> {
+        let highest_epoch = promised.max(LeaderEpoch(log_end.epoch.0));
         let replica_set = ReplicaSet { version: SetVersion(1), members: vec![self.node] };
         let boot = LeaderEpoch(u32::try_from(self.boot.0).unwrap_or(0));
         Some(Election {
@@ -55,10 +56,10 @@ mod tests {
 
     #[test]
     fn each_boot_starts_a_new_epoch() {
-        let end = LogEnd { epoch: LogEpoch(6), seq: Seq(9) };
+        let log_end = LogEnd { epoch: LogEpoch(6), seq: Seq(9) };
         for (boot, epoch) in [(1, 7), (7, 7), (30, 30)] {
-            let placement = SoleReplica { node: NodeId(1), boot: Boot(boot) };
-            let election = placement.start_election(ShardId::default(), LeaderEpoch(4), end).unwrap();
+            let placement = SingleNodePlacement { node: NodeId(1), boot: Boot(boot) };
+            let election = placement.start_election(ShardId::default(), LeaderEpoch(4), log_end).unwrap();
             assert_eq!((election.epoch, election.leader), (LeaderEpoch(epoch), NodeId(1)));
         }
     }

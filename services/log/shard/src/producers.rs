@@ -14,7 +14,7 @@ pub(crate) type ProducerKey = (StreamId, Partition, ProducerId);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SequenceCheck {
     /// The batch is the producer's next one.
-    New,
+    NextInSequence,
     /// The batch is a retry of the given batch.
     Duplicate(RecentBatch),
     /// The batch is a retry of one that an earlier incarnation of the region wrote.
@@ -80,10 +80,10 @@ impl ProducerCache {
         stream: StreamId,
         partition: Partition,
         id: ProducerId,
-        past: (Origin, ProducerState),
+        past_state: (Origin, ProducerState),
     ) {
         if let Some(entry) = self.entries.get_mut(&(stream, partition, id)) {
-            entry.past_incarnation_state = Some(past);
+            entry.past_incarnation_state = Some(past_state);
         }
     }
 
@@ -111,15 +111,19 @@ impl ProducerCache {
         };
         entry.last_used = self.use_counter;
         let first_sequence = producer.sequence.get();
-        let past = entry.past_incarnation_state.as_ref();
-        let Some(state) = entry.state.as_ref().or(past.map(|(_, state)| state)) else {
-            return if first_sequence == 0 { SequenceCheck::New } else { SequenceCheck::Expired };
+        let past_state = entry.past_incarnation_state.as_ref();
+        let Some(state) = entry.state.as_ref().or(past_state.map(|(_, state)| state)) else {
+            return if first_sequence == 0 { SequenceCheck::NextInSequence } else { SequenceCheck::Expired };
         };
         if producer.epoch < state.epoch {
             return SequenceCheck::Fenced(state.epoch);
         }
         if producer.epoch > state.epoch {
-            return if first_sequence == 0 { SequenceCheck::New } else { SequenceCheck::OutOfSequence(0) };
+            return if first_sequence == 0 {
+                SequenceCheck::NextInSequence
+            } else {
+                SequenceCheck::OutOfSequence(0)
+            };
         }
         let last_sequence = producer.sequence.plus(events.saturating_sub(1)).get();
         let find_batch = |state: &ProducerState| {
@@ -132,14 +136,15 @@ impl ProducerCache {
         if let Some(original) = entry.state.as_ref().and_then(find_batch) {
             return SequenceCheck::Duplicate(original);
         }
-        if let Some((origin, past)) = past.filter(|(_, past)| past.epoch == producer.epoch)
-            && let Some(original) = find_batch(past)
+        if let Some((origin, past_state)) =
+            past_state.filter(|(_, past_state)| past_state.epoch == producer.epoch)
+            && let Some(original) = find_batch(past_state)
         {
             return SequenceCheck::DuplicateFromPastIncarnation(*origin, original);
         }
         let expected_sequence = state.batches.last().map_or(0, |b| next_sequence(b.last_sequence));
         if first_sequence == expected_sequence {
-            SequenceCheck::New
+            SequenceCheck::NextInSequence
         } else {
             SequenceCheck::OutOfSequence(expected_sequence)
         }
@@ -180,7 +185,7 @@ impl ProducerCache {
         if self.entries.len() <= self.capacity + self.capacity / 4 {
             return;
         }
-        let mut evictable: Vec<(u64, ProducerKey)> = self
+        let mut evictable_producers: Vec<(u64, ProducerKey)> = self
             .entries
             .iter()
             .filter(|(_, entry)| {
@@ -188,9 +193,9 @@ impl ProducerCache {
             })
             .map(|(key, entry)| (entry.last_used, *key))
             .collect();
-        evictable.sort_unstable();
+        evictable_producers.sort_unstable();
         let excess_count = self.entries.len().saturating_sub(self.capacity);
-        for (_, key) in evictable.into_iter().take(excess_count) {
+        for (_, key) in evictable_producers.into_iter().take(excess_count) {
             self.entries.remove(&key);
         }
     }
@@ -218,9 +223,17 @@ mod tests {
         let mut producers = ProducerCache::new(8);
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
         for i in 0..batches {
-            let p = producer(0, (i * 10) as i32);
-            assert_eq!(producers.check_sequence(LANE.0, LANE.1, p, 10), SequenceCheck::New);
-            producers.record_append(LANE, p, 10, (Offset(u64::from(i) * 10), Seq(u64::from(i) + 1), Hlc(1)));
+            let batch_producer = producer(0, (i * 10) as i32);
+            assert_eq!(
+                producers.check_sequence(LANE.0, LANE.1, batch_producer, 10),
+                SequenceCheck::NextInSequence
+            );
+            producers.record_append(
+                LANE,
+                batch_producer,
+                10,
+                (Offset(u64::from(i) * 10), Seq(u64::from(i) + 1), Hlc(1)),
+            );
         }
         producers
     }
@@ -250,14 +263,14 @@ mod tests {
             "the same start, another batch"
         );
         assert_eq!(check_sequence(&mut producers, 0, 80, 1), SequenceCheck::OutOfSequence(70));
-        assert_eq!(check_sequence(&mut producers, 0, 70, 1), SequenceCheck::New);
+        assert_eq!(check_sequence(&mut producers, 0, 70, 1), SequenceCheck::NextInSequence);
     }
 
     #[test]
     fn new_epoch_fences_old_and_resets_sequence() {
         let mut producers = cache_with_batches(2);
         assert_eq!(check_sequence(&mut producers, 1, 5, 1), SequenceCheck::OutOfSequence(0));
-        assert_eq!(check_sequence(&mut producers, 1, 0, 1), SequenceCheck::New);
+        assert_eq!(check_sequence(&mut producers, 1, 0, 1), SequenceCheck::NextInSequence);
         producers.record_append(LANE, producer(1, 0), 1, (Offset(20), Seq(3), Hlc(2)));
         assert_eq!(check_sequence(&mut producers, 0, 20, 1), SequenceCheck::Fenced(ProducerEpoch(1)));
     }
@@ -272,7 +285,7 @@ mod tests {
         );
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
         assert_eq!(check_sequence(&mut producers, 0, 4, 1), SequenceCheck::Expired);
-        assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::New);
+        assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::NextInSequence);
     }
 
     #[test]
@@ -287,18 +300,18 @@ mod tests {
         };
         let state = ProducerState { epoch: ProducerEpoch(0), batches: vec![last_batch] };
         producers.load(LANE.0, LANE.1, ProducerId(7), Some(state));
-        assert_eq!(check_sequence(&mut producers, 0, 0, 3), SequenceCheck::New);
+        assert_eq!(check_sequence(&mut producers, 0, 0, 3), SequenceCheck::NextInSequence);
     }
 
     /// After a region is restored, retries are acknowledged from the earlier incarnation, and nothing is stored twice.
     #[test]
     fn new_incarnation_continues_previous_sequence() {
         let old_cache = cache_with_batches(3);
-        let past = old_cache.entries[&(LANE.0, LANE.1, ProducerId(7))].state.clone().unwrap();
+        let past_state = old_cache.entries[&(LANE.0, LANE.1, ProducerId(7))].state.clone().unwrap();
         let origin = Origin::first(meridian_types::RegionId(4));
         let mut producers = ProducerCache::new(8);
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
-        producers.load_past_incarnation(LANE.0, LANE.1, ProducerId(7), (origin, past));
+        producers.load_past_incarnation(LANE.0, LANE.1, ProducerId(7), (origin, past_state));
         let SequenceCheck::DuplicateFromPastIncarnation(past_origin, original) =
             check_sequence(&mut producers, 0, 20, 10)
         else {
@@ -306,7 +319,7 @@ mod tests {
         };
         assert_eq!((past_origin, original.base_offset), (origin, Offset(20)));
         assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::OutOfSequence(30));
-        assert_eq!(check_sequence(&mut producers, 0, 30, 1), SequenceCheck::New);
+        assert_eq!(check_sequence(&mut producers, 0, 30, 1), SequenceCheck::NextInSequence);
         producers.record_append(LANE, producer(0, 30), 1, (Offset(0), Seq(2), Hlc(9)));
         assert!(matches!(check_sequence(&mut producers, 0, 30, 1), SequenceCheck::Duplicate(_)));
         assert!(
@@ -316,10 +329,10 @@ mod tests {
             ),
             "still"
         );
-        assert_eq!(check_sequence(&mut producers, 0, 31, 1), SequenceCheck::New);
+        assert_eq!(check_sequence(&mut producers, 0, 31, 1), SequenceCheck::NextInSequence);
         assert_eq!(
             check_sequence(&mut producers, 1, 0, 1),
-            SequenceCheck::New,
+            SequenceCheck::NextInSequence,
             "a new epoch resets the sequence"
         );
     }
@@ -330,9 +343,9 @@ mod tests {
         for id in 0..10_000 {
             producers.evict_periodically(Seq::ZERO);
             producers.load(LANE.0, LANE.1, ProducerId(id), None);
-            let p =
+            let batch_producer =
                 Producer { id: ProducerId(id), epoch: ProducerEpoch(0), sequence: Sequence::new(9).unwrap() };
-            assert_eq!(producers.check_sequence(LANE.0, LANE.1, p, 1), SequenceCheck::Expired);
+            assert_eq!(producers.check_sequence(LANE.0, LANE.1, batch_producer, 1), SequenceCheck::Expired);
             assert!(producers.entries.len() <= 16 + 16 / 4 + 16 / 4 + 1, "{}", producers.entries.len());
         }
     }
@@ -342,8 +355,9 @@ mod tests {
         let mut producers = ProducerCache::new(4);
         for id in 0..10 {
             producers.load(LANE.0, LANE.1, ProducerId(id), None);
-            let p = Producer { id: ProducerId(id), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
-            producers.record_append(LANE, p, 1, (Offset(id as u64), Seq(id as u64 + 1), Hlc(1)));
+            let batch_producer =
+                Producer { id: ProducerId(id), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
+            producers.record_append(LANE, batch_producer, 1, (Offset(id as u64), Seq(id as u64 + 1), Hlc(1)));
         }
         producers.evict(Seq(2));
         assert!(

@@ -22,10 +22,10 @@ pub struct Progress {
     pub committed: Seq,
     /// The last applied frame. Readers can read up to here.
     pub applied: Seq,
-    /// On the leader, the last applied frame that is known in this epoch to be on a majority of the replica set. On
-    /// other nodes, equal to `applied`.
+    /// On the leader, the last applied frame that a majority of the current replica set is known to have. On other
+    /// nodes, the same as `applied`.
     pub durable: Seq,
-    /// The applied mark that is synced to the volume, and so survives a crash.
+    /// The last applied seq that is recorded and synced in the volume, so that it survives a crash.
     pub persisted_applied: Seq,
     /// The chain hash of the last appended frame.
     pub chain_hash: ChainHash,
@@ -39,12 +39,12 @@ pub struct Progress {
     pub leader_epoch: Option<LeaderEpoch>,
     /// The leader that this replica follows, and its epoch.
     pub followed_leader: Option<(NodeId, LeaderEpoch)>,
-    /// Whether this node leads, and a majority has everything that was in its log at the election.
+    /// Whether this node leads, and a majority of the replicas has every frame that this node had when it was elected.
     pub is_settled: bool,
     /// Whether the replica accepts publishes (in the origin) or frames (in a mirror).
     pub is_ready: bool,
-    /// Whether the replica leads, or has applied everything that its leader had when their logs first matched. It then
-    /// has all earlier acknowledged frames.
+    /// Whether the replica has every frame that was acknowledged before it took its role. True if it leads, or has
+    /// applied all frames that its leader had when their logs first matched.
     pub is_caught_up: bool,
     /// Whether the end of the log may be lost on this node. It cannot lead until it has caught up with a leader.
     pub is_damaged: bool,

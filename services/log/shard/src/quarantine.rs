@@ -28,10 +28,10 @@ impl Quarantine {
     /// Quarantines a range of frames.
     pub fn add(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         let mut shards = self.shards.lock();
-        let damaged = &mut shards.entry(shard).or_default().damaged_seqs;
-        let count_before = damaged.count();
-        damaged.insert(range.clone());
-        if damaged.count() > count_before {
+        let damaged_seqs = &mut shards.entry(shard).or_default().damaged_seqs;
+        let previous_damaged_count = damaged_seqs.count();
+        damaged_seqs.insert(range.clone());
+        if damaged_seqs.count() > previous_damaged_count {
             tracing::error!(%shard, first = %range.start(), last = %range.end(), "found damaged frames and quarantined them");
             self.damage_found.notify_one();
         }
@@ -40,22 +40,25 @@ impl Quarantine {
     /// Removes a range of frames that were repaired, and counts them.
     pub fn mark_repaired(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         let mut shards = self.shards.lock();
-        let state = shards.entry(shard).or_default();
-        state.repaired_count += range.end().0 - range.start().0 + 1;
-        state.damaged_seqs.remove(range);
+        let shard_damage = shards.entry(shard).or_default();
+        shard_damage.repaired_count += range.end().0 - range.start().0 + 1;
+        shard_damage.damaged_seqs.remove(range);
     }
 
     /// Removes a range of frames that turned out to be intact.
     pub fn mark_intact(&self, shard: ShardId, range: RangeInclusive<Seq>) {
-        if let Some(state) = self.shards.lock().get_mut(&shard) {
-            state.damaged_seqs.remove(range);
+        if let Some(shard_damage) = self.shards.lock().get_mut(&shard) {
+            shard_damage.damaged_seqs.remove(range);
         }
     }
 
     /// Returns the first damaged frame of each shard that has any.
     pub fn first_damaged_per_shard(&self) -> Vec<(ShardId, Seq)> {
         let shards = self.shards.lock();
-        shards.iter().filter_map(|(&shard, state)| Some((shard, state.damaged_seqs.first()?))).collect()
+        shards
+            .iter()
+            .filter_map(|(&shard, shard_damage)| Some((shard, shard_damage.damaged_seqs.first()?)))
+            .collect()
     }
 
     /// Returns the first damaged frame of a shard at or after `from`.
@@ -68,7 +71,7 @@ impl Quarantine {
         self.shards
             .lock()
             .get(&shard)
-            .map_or((0, 0), |state| (state.damaged_seqs.count(), state.repaired_count))
+            .map_or((0, 0), |shard_damage| (shard_damage.damaged_seqs.count(), shard_damage.repaired_count))
     }
 
     /// Waits until a frame is newly quarantined.

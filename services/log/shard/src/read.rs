@@ -17,14 +17,15 @@ use parking_lot::{FairMutex, RwLock};
 
 use crate::digest_throttle::DigestThrottle;
 use crate::tail::UnappliedFrame;
-use crate::{LogPoint, Quarantine, RetentionHolds, Tail};
+use crate::{LogPoint, LogTail, Quarantine, RetentionHolds};
 
-/// Maximum number of index rows read at a time.
+/// Maximum number of index entries read in one lookup.
 const MAX_LOOKUP_ROWS: usize = 1024;
-/// Number of index rows fetched in a read's first lookup. It is small because a few large frames already fill a read.
+/// Number of index entries fetched in a read's first lookup. It is small because a few large frames already fill a
+/// read.
 const INITIAL_LOOKUP_ROWS: usize = 32;
-/// An aligned span of a volume file is read whole only if the shard's frames make up at least 1/N of the bytes that
-/// they cover.
+/// A span of a volume file is read in one piece only if at least 1/N of the bytes from the shard's first to its last
+/// frame there belong to the shard.
 const MIN_DENSITY_DIVISOR: u64 = 32;
 
 /// An error from reading stored data.
@@ -50,7 +51,7 @@ impl ReadError {
 pub struct Reader {
     index: Arc<Index>,
     volume: VolumeReader,
-    tails: Arc<RwLock<HashMap<ShardId, Arc<Tail>>>>,
+    tails: Arc<RwLock<HashMap<ShardId, Arc<LogTail>>>>,
     quarantine: Arc<Quarantine>,
     retention_holds: Arc<RetentionHolds>,
     digest_throttle: Arc<FairMutex<DigestThrottle>>,
@@ -62,18 +63,18 @@ pub struct LaneFrames {
     /// The frames, in offset order.
     pub frames: Vec<Frame>,
     /// The lane's end offset at the time of the read, or earlier. A reader that has not reached it should read again.
-    pub end: Offset,
+    pub end_offset: Offset,
 }
 
 /// An aligned span of a volume file that is read from disk in one piece. It contains frames of several shards, so their
 /// readers can share one disk read.
-struct ReadWindow {
+struct ReadSpan {
     file: u64,
     index_in_file: u64,
     span_bytes: u64,
 }
 
-impl ReadWindow {
+impl ReadSpan {
     fn contains(&self, location: FrameLocation) -> bool {
         location.file_number == self.file && location.byte_offset / self.span_bytes == self.index_in_file
     }
@@ -81,22 +82,24 @@ impl ReadWindow {
 
 /// Returns the aligned file span that contains the first frame, if the shard has enough frames there to justify reading
 /// it whole.
-fn dense_window(locations: &[(ShardId, Seq, FrameLocation)], span_bytes: u64) -> Option<ReadWindow> {
+fn find_dense_span(locations: &[(ShardId, Seq, FrameLocation)], span_bytes: u64) -> Option<ReadSpan> {
     let (_, _, first_location) = locations.first()?;
-    let window = ReadWindow {
+    let read_span = ReadSpan {
         file: first_location.file_number,
         index_in_file: first_location.byte_offset / span_bytes,
         span_bytes,
     };
-    let locations_in_window =
-        locations.iter().map(|(_, _, location)| *location).take_while(|location| window.contains(*location));
-    let (bytes, end) = locations_in_window.fold((0, 0), |(bytes, _), location| {
+    let locations_in_span = locations
+        .iter()
+        .map(|(_, _, location)| *location)
+        .take_while(|location| read_span.contains(*location));
+    let (bytes, end) = locations_in_span.fold((0, 0), |(bytes, _), location| {
         let len = u64::from(location.len);
         (bytes + len, location.byte_offset + len)
     });
     let total_bytes = end.saturating_sub(first_location.byte_offset);
-    // A single frame, or a few small ones, are read individually.
-    (bytes > u64::from(first_location.len) && bytes * MIN_DENSITY_DIVISOR >= total_bytes).then_some(window)
+    // Do not read the whole span for a single frame, or for a few small frames.
+    (bytes > u64::from(first_location.len) && bytes * MIN_DENSITY_DIVISOR >= total_bytes).then_some(read_span)
 }
 
 impl Reader {
@@ -128,11 +131,11 @@ impl Reader {
         &self.digest_throttle
     }
 
-    pub(crate) fn add_tail(&self, shard: ShardId, tail: Arc<Tail>) {
+    pub(crate) fn add_tail(&self, shard: ShardId, tail: Arc<LogTail>) {
         self.tails.write().insert(shard, tail);
     }
 
-    fn tail(&self, shard: ShardId) -> Option<Arc<Tail>> {
+    fn tail(&self, shard: ShardId) -> Option<Arc<LogTail>> {
         self.tails.read().get(&shard).cloned()
     }
 
@@ -172,7 +175,7 @@ impl Reader {
             return Ok(frames);
         }
         let mut next_seq = from;
-        let next_rows = |count| {
+        let next_locations = |count| {
             let rows = self.index.locations(shard, next_seq, count)?;
             if let Some((last_seq, _)) = rows.last() {
                 // A checkpoint covers a range of seqs, so continue after its last one.
@@ -185,7 +188,7 @@ impl Reader {
             Ok(rows.into_iter().map(|(seq, location)| (shard, seq, location)).collect())
         };
         let span_bytes = self.volume.span_bytes();
-        self.read_up_to(next_rows, max_bytes, |locations| dense_window(locations, span_bytes))
+        self.read_up_to(next_locations, max_bytes, |locations| find_dense_span(locations, span_bytes))
     }
 
     /// Prefetches the part of the volume that follows the most recent read.
@@ -219,11 +222,11 @@ impl Reader {
         let Some(unapplied) = tail.unapplied_from(from, max_bytes) else {
             return tail.frames_from(from, max_bytes);
         };
-        let in_memory = |frame| match frame {
+        let frame_if_in_memory = |frame| match frame {
             UnappliedFrame::InMemory(frame) => Some(frame),
             UnappliedFrame::OnDisk(..) => None,
         };
-        unapplied.into_iter().map(in_memory).collect()
+        unapplied.into_iter().map(frame_if_in_memory).collect()
     }
 
     /// Returns the newest applied frame at or below `seq` whose epoch is at most `epoch`. This is the point where two
@@ -231,14 +234,19 @@ impl Reader {
     ///
     /// # Errors
     /// [`ReadError`] if a frame header cannot be read during the search.
-    pub fn newest_point(&self, shard: ShardId, seq: Seq, epoch: LogEpoch) -> Result<LogPoint, ReadError> {
-        // Use binary search, because epochs never decrease in a log. Where a checkpoint replaces deleted frames, only
-        // the last of them can be a result.
+    pub fn newest_point_up_to(
+        &self,
+        shard: ShardId,
+        seq: Seq,
+        epoch: LogEpoch,
+    ) -> Result<LogPoint, ReadError> {
+        // Use binary search, because epochs never decrease in a log. Of a run of deleted frames that a checkpoint
+        // replaces, only the last frame can be returned.
         let (mut low, mut high) = (LogPoint::START, seq.0);
         while low.seq.0 < high {
-            let middle = Seq(low.seq.0 + (high - low.seq.0).div_ceil(2));
-            let Some(header) = self.header(shard, middle)? else {
-                high = middle.prev().0;
+            let middle_seq = Seq(low.seq.0 + (high - low.seq.0).div_ceil(2));
+            let Some(header) = self.header(shard, middle_seq)? else {
+                high = middle_seq.prev().0;
                 continue;
             };
             let last_seq = header.last_seq();
@@ -326,8 +334,8 @@ impl Reader {
         from: Offset,
         max_bytes: usize,
     ) -> Option<LaneFrames> {
-        let (frames, end) = self.tail(shard)?.lane_frames(lane, from, max_bytes)?;
-        Some(LaneFrames { frames, end })
+        let (frames, end_offset) = self.tail(shard)?.lane_frames(lane, from, max_bytes)?;
+        Some(LaneFrames { frames, end_offset })
     }
 
     /// Returns the frames of a lane that contain the offsets from `from` on, up to `max_bytes` but at least one if any
@@ -338,12 +346,15 @@ impl Reader {
     pub fn lane_frames(&self, lane: Lane, from: Offset, max_bytes: usize) -> Result<LaneFrames, ReadError> {
         let Some(state) = self.index.lane(lane)? else { return Ok(LaneFrames::default()) };
         let mut next_offset = from;
-        let next_rows = |count| {
+        let next_locations = |count| {
             let rows = self.index.read_lane(lane, next_offset, count)?;
             next_offset = rows.last().map_or(next_offset, IndexedFrame::next_offset);
             Ok(rows.into_iter().map(|row| (state.shard, row.seq, row.location)).collect())
         };
-        Ok(LaneFrames { frames: self.read_up_to(next_rows, max_bytes, |_| None)?, end: state.end })
+        Ok(LaneFrames {
+            frames: self.read_up_to(next_locations, max_bytes, |_| None)?,
+            end_offset: state.end,
+        })
     }
 
     /// Returns the lanes of a shard that have applied frames after `seq`, from memory only. `None` if the cache does
@@ -352,28 +363,28 @@ impl Reader {
         self.tail(shard)?.lanes_after(seq)
     }
 
-    /// Reads the frames that `next_rows` lists, up to `max_bytes`. If `choose_window` returns a file span to read in
-    /// one piece, stops at the end of that span.
+    /// Reads the frames that `next_locations` lists, up to `max_bytes`. If `choose_window` returns a file span to read
+    /// in one piece, stops at the end of that span.
     fn read_up_to(
         &self,
-        mut next_rows: impl FnMut(usize) -> Result<Vec<(ShardId, Seq, FrameLocation)>, IndexError>,
+        mut next_locations: impl FnMut(usize) -> Result<Vec<(ShardId, Seq, FrameLocation)>, IndexError>,
         max_bytes: usize,
-        choose_window: impl Fn(&[(ShardId, Seq, FrameLocation)]) -> Option<ReadWindow>,
+        choose_window: impl Fn(&[(ShardId, Seq, FrameLocation)]) -> Option<ReadSpan>,
     ) -> Result<Vec<Frame>, ReadError> {
         let mut frames = Vec::new();
         let (mut bytes, mut count) = (0, INITIAL_LOOKUP_ROWS);
         let (mut active_window, mut span_reader) = (None, self.volume.span_reader());
         loop {
-            let locations = next_rows(count)?;
+            let locations = next_locations(count)?;
             let is_last_lookup = locations.len() < count;
             if bytes == 0 {
                 active_window = choose_window(&locations);
             }
             for (shard, seq, location) in locations {
-                let is_outside_window = |choose_window: &ReadWindow| !choose_window.contains(location);
-                let is_full = bytes + location.len as usize > max_bytes
-                    || active_window.as_ref().is_some_and(is_outside_window);
-                if bytes > 0 && is_full {
+                let is_outside_span = |choose_window: &ReadSpan| !choose_window.contains(location);
+                let exceeds_read_limit = bytes + location.len as usize > max_bytes
+                    || active_window.as_ref().is_some_and(is_outside_span);
+                if bytes > 0 && exceeds_read_limit {
                     return Ok(frames);
                 }
                 bytes += location.len as usize;
@@ -477,6 +488,6 @@ impl Reader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn offset_at_time(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, ReadError> {
-        Ok(self.index.offset_at(lane, time)?)
+        Ok(self.index.offset_at_time(lane, time)?)
     }
 }

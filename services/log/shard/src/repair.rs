@@ -26,11 +26,11 @@ pub struct DamagedRange {
     /// The chain hash of the frame before the range.
     pub previous_chain_hash: ChainHash,
     /// The known chain hash, or next frame, against which the last replacement frame is verified.
-    end_anchor: EndAnchor,
+    end_check: RangeEndCheck,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum EndAnchor {
+enum RangeEndCheck {
     /// The range ends at the applied mark, whose chain hash is in the index.
     AppliedMark(ChainHash),
     /// The header of the frame after the range, which continues its chain.
@@ -123,13 +123,13 @@ impl RepairVerifier {
     /// # Errors
     /// Fails if the chain does not match at the end of the range.
     pub fn finish(self) -> Result<VerifiedFrames, RepairError> {
-        let last = self.range.last_seq;
-        let chain_matches = match &self.range.end_anchor {
-            EndAnchor::AppliedMark(chain) => *chain == self.chain_hash,
-            EndAnchor::NextFrame(header) => header.follows(self.chain_hash),
+        let last_seq = self.range.last_seq;
+        let chain_matches = match &self.range.end_check {
+            RangeEndCheck::AppliedMark(chain) => *chain == self.chain_hash,
+            RangeEndCheck::NextFrame(header) => header.follows(self.chain_hash),
         };
-        if self.next_seq != last.next() || !chain_matches {
-            return Err(RepairError::ChainMismatch(last));
+        if self.next_seq != last_seq.next() || !chain_matches {
+            return Err(RepairError::ChainMismatch(last_seq));
         }
         Ok(VerifiedFrames { shard: self.range.shard, frames: self.buffered_frames })
     }
@@ -154,25 +154,25 @@ impl Reader {
                 Err(error) => return Err(error),
             }
         };
-        let end_anchor = loop {
+        let end_check = loop {
             if last_seq == mark.seq {
-                break EndAnchor::AppliedMark(mark.chain_hash);
+                break RangeEndCheck::AppliedMark(mark.chain_hash);
             }
             match self.header(shard, last_seq.next()) {
-                Ok(Some(header)) => break EndAnchor::NextFrame(header),
+                Ok(Some(header)) => break RangeEndCheck::NextFrame(header),
                 Ok(None) => return Ok(None),
                 Err(ReadError::Volume(_)) => last_seq = last_seq.next(),
                 Err(error) => return Err(error),
             }
         };
-        Ok(Some(DamagedRange { shard, first_seq, last_seq, previous_chain_hash, end_anchor }))
+        Ok(Some(DamagedRange { shard, first_seq, last_seq, previous_chain_hash, end_check }))
     }
 
     /// Rereads a range from the disk, and releases it from quarantine if it is intact. Returns whether it was.
     ///
     /// Recovery quarantines everything that damage *may* have affected, using only the volume. The index knows the
     /// exact location of each applied frame.
-    pub fn recheck(&self, range: &DamagedRange) -> bool {
+    pub fn recheck_range(&self, range: &DamagedRange) -> bool {
         let DamagedRange { shard, first_seq, last_seq, .. } = *range;
         let mut verifier = RepairVerifier::new(range.clone());
         for seq in (first_seq.0..=last_seq.0).map(Seq) {
@@ -190,13 +190,17 @@ impl Reader {
         is_intact
     }
 
-    /// Updates the index with the locations of rewritten frames, because it may not have been flushed since they were
-    /// written.
+    /// Records the new locations of rewritten frames in the index. The index may lack them, if it was not flushed after
+    /// the rewrite.
     ///
     /// # Errors
     /// Fails if the index cannot be updated.
-    pub fn relocate(&self, shard: ShardId, moved: &[(Seq, FrameLocation)]) -> Result<(), IndexError> {
-        for &(seq, location) in moved {
+    pub fn update_frame_locations(
+        &self,
+        shard: ShardId,
+        moved_frames: &[(Seq, FrameLocation)],
+    ) -> Result<(), IndexError> {
+        for &(seq, location) in moved_frames {
             // Skip a frame that the index already has at this location, or that has since been deleted.
             let Some(indexed_location) =
                 self.index().location(shard, seq)?.filter(|indexed_location| *indexed_location != location)
@@ -224,10 +228,11 @@ impl Reader {
         Ok(run.is_some_and(|(_, last, _)| header.kind != FrameKind::Checkpoint || last > header.last_seq()))
     }
 
-    /// Applies a checkpoint from the volume to the index. `old_location` is where its first frame was stored before.
+    /// Applies a checkpoint from the volume to the index. `old_location` is the former location of the first frame that
+    /// the checkpoint replaces.
     ///
-    /// Without this, its frames would later be dropped again under a different checkpoint, and an index cannot be
-    /// rebuilt from overlapping checkpoints.
+    /// Otherwise those frames would later be replaced by a second checkpoint, and an index cannot be rebuilt from
+    /// overlapping checkpoints.
     fn replay_checkpoint(
         &self,
         shard: ShardId,
@@ -282,17 +287,17 @@ impl Reader {
         let (Some(first_frame), Some(last_frame)) = (frames.first(), frames.last()) else { return Ok(0) };
         let range = first_frame.header.seq..=last_frame.header.seq;
         let frames_with_locations = frames.iter().zip(locations);
-        let mut moved: Vec<(FrameHeader, FrameLocation)> = Vec::new();
+        let mut moved_frames: Vec<(FrameHeader, FrameLocation)> = Vec::new();
         for (frame, location) in frames_with_locations {
             if let Some(location) = location
                 && !self.is_replaced_by_checkpoint(&frame.header)?
             {
-                moved.push((frame.header, location));
+                moved_frames.push((frame.header, location));
             }
         }
-        self.index().relocate(*shard, &moved)?;
+        self.index().relocate(*shard, &moved_frames)?;
         self.quarantine().mark_repaired(*shard, range);
-        Ok(moved.len() as u64)
+        Ok(moved_frames.len() as u64)
     }
 }
 
@@ -317,9 +322,9 @@ mod tests {
             first_seq: Seq(first as u64),
             last_seq: Seq(last as u64),
             previous_chain_hash: log[first - 2].header.chain_hash,
-            end_anchor: match log.get(last) {
-                Some(next) => EndAnchor::NextFrame(next.header),
-                None => EndAnchor::AppliedMark(log[last - 1].header.chain_hash),
+            end_check: match log.get(last) {
+                Some(next) => RangeEndCheck::NextFrame(next.header),
+                None => RangeEndCheck::AppliedMark(log[last - 1].header.chain_hash),
             },
         }
     }
@@ -338,9 +343,9 @@ mod tests {
         // Build a log that diverges at frame 4, but whose own chain is consistent.
         let mut diverged_log = log[..3].to_vec();
         for seq in 4..=6 {
-            let fields = FrameHeader { events: 9, ..log[seq - 1].header };
+            let header_fields = FrameHeader { events: 9, ..log[seq - 1].header };
             diverged_log.push(Frame::build(
-                fields,
+                header_fields,
                 diverged_log[seq - 2].header.chain_hash,
                 log[seq - 1].payload.clone(),
             ));

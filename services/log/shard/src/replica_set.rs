@@ -14,7 +14,7 @@ pub struct ReplicaSet {
     pub members: Vec<NodeId>,
 }
 
-/// A leader's view of its followers' flushed marks in the current epoch.
+/// A leader's record of how far each follower has flushed the log in the current epoch.
 #[derive(Clone, Debug)]
 pub(crate) struct QuorumTracker {
     replica_set: ReplicaSet,
@@ -39,8 +39,9 @@ impl QuorumTracker {
         self.flushed_by_node.entry(node).or_insert(Seq::ZERO);
     }
 
-    /// Discards the flushed mark of a node that lost data. The node does not count until it is matched again.
-    pub fn reset(&mut self, node: NodeId) {
+    /// Discards the flush position of a node that lost data. The node does not count towards the majority until its log
+    /// is matched with the leader's again.
+    pub fn forget_node(&mut self, node: NodeId) {
         self.flushed_by_node.remove(&node);
     }
 
@@ -51,19 +52,19 @@ impl QuorumTracker {
         }
     }
 
-    /// Returns a node's flushed mark, or `None` if it is not matched.
+    /// Returns the last seq that a node has flushed, or `None` if its log is not yet matched with the leader's.
     pub fn flushed_seq_of(&self, node: NodeId) -> Option<Seq> {
         self.flushed_by_node.get(&node).copied()
     }
 
     /// The highest seq that a majority of the members has flushed.
-    pub fn majority_flushed(&self) -> Seq {
+    pub fn majority_flushed_seq(&self) -> Seq {
         self.majority_value(|node| self.flushed_seq_of(node).unwrap_or(Seq::ZERO))
     }
 
     /// The highest value that a majority of the members has reached.
-    pub fn majority_value<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> T {
-        let mut values: Vec<T> = self.replica_set.members.iter().map(|&node| value(node)).collect();
+    pub fn majority_value<T: Ord + Copy>(&self, value_of_node: impl Fn(NodeId) -> T) -> T {
+        let mut values: Vec<T> = self.replica_set.members.iter().map(|&node| value_of_node(node)).collect();
         values.sort_unstable();
         // The lower median is the highest value that more than half of the members have reached.
         values[(values.len() - 1) / 2]
@@ -85,12 +86,12 @@ mod tests {
             let node_ids: Vec<u32> = (1..=nodes).collect();
             let mut tracker = tracker_for(&node_ids);
             for node in 1..=nodes {
-                let expected = if node > majority_size { Seq(5) } else { Seq(0) };
-                assert_eq!(tracker.majority_flushed(), expected, "{nodes} nodes, {node}");
+                let expected_majority_seq = if node > majority_size { Seq(5) } else { Seq(0) };
+                assert_eq!(tracker.majority_flushed_seq(), expected_majority_seq, "{nodes} nodes, {node}");
                 tracker.mark_matched(NodeId(node));
                 tracker.record_flush(NodeId(node), Seq(5));
             }
-            assert_eq!(tracker.majority_flushed(), Seq(5));
+            assert_eq!(tracker.majority_flushed_seq(), Seq(5));
         }
     }
 
@@ -101,11 +102,15 @@ mod tests {
         tracker.record_flush(NodeId(2), Seq(9));
         tracker.mark_matched(NodeId(4));
         tracker.record_flush(NodeId(4), Seq(9));
-        assert_eq!(tracker.majority_flushed(), Seq(0));
+        assert_eq!(tracker.majority_flushed_seq(), Seq(0));
         tracker.mark_matched(NodeId(2));
-        assert_eq!(tracker.majority_flushed(), Seq(0), "what was reported before the match stays uncounted");
+        assert_eq!(
+            tracker.majority_flushed_seq(),
+            Seq(0),
+            "what was reported before the match stays uncounted"
+        );
         tracker.record_flush(NodeId(2), Seq(2));
-        assert_eq!(tracker.majority_flushed(), Seq(2));
+        assert_eq!(tracker.majority_flushed_seq(), Seq(2));
         assert_eq!(
             tracker.flushed_seq_of(NodeId(4)),
             Some(Seq(9)),

@@ -30,7 +30,7 @@ pub struct LaneRetention {
 pub type RetentionLookup = Arc<dyn Fn(StreamId) -> Option<LaneRetention> + Send + Sync>;
 
 /// Number of index rows read at a time.
-const ROWS_PER_LOOKUP: usize = 1024;
+const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
 
 impl LaneRetention {
     /// Returns the first offset of a lane that is retained.
@@ -47,43 +47,49 @@ impl LaneRetention {
         if self.is_deleted {
             return Ok(state.end);
         }
-        let mut start = state.start;
+        let mut start_offset = state.start;
         if let Some(trim_point) = &self.trimmed_to {
-            start = trim_point.next(lane.origin, lane.partition).clamp(start, state.end);
+            start_offset = trim_point.next(lane.origin, lane.partition).clamp(start_offset, state.end);
         }
-        let (trim_point, lane_key) = (start, (lane, state.shard));
+        let (trim_point, lane_key) = (start_offset, (lane, state.shard));
         if let Some(retained_bytes) = self.retained_bytes {
-            start = start.max(start_by_bytes(reader.index(), lane, state, retained_bytes)?);
+            start_offset =
+                start_offset.max(start_for_size_limit(reader.index(), lane, state, retained_bytes)?);
         }
         if let Some(max_age) = self.max_age {
-            let age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
-            let expired_end =
-                start_by_age(reader, lane, state, start, Timestamp(now.0.saturating_sub(age_ms)))?;
-            start = reader.retention_holds().hold_for_readers(
+            let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
+            let expired_end = start_for_age_limit(
+                reader,
+                lane,
+                state,
+                start_offset,
+                Timestamp(now.0.saturating_sub(max_age_ms)),
+            )?;
+            start_offset = reader.retention_holds().hold_for_readers(
                 reader.index(),
                 lane_key,
-                start..expired_end,
+                start_offset..expired_end,
                 (now, max_age),
             )?;
         }
-        Ok(reader.retention_holds().hold_for_mirrors(reader.index(), lane_key, trim_point..start)?)
+        Ok(reader.retention_holds().hold_for_mirrors(reader.index(), lane_key, trim_point..start_offset)?)
     }
 }
 
 /// Returns the latest start offset that leaves at least `retained_bytes` in the lane.
-fn start_by_bytes(
+fn start_for_size_limit(
     index: &Index,
     lane: Lane,
     state: &LaneState,
     retained_bytes: u64,
 ) -> Result<Offset, ReadError> {
-    let (mut start, mut stored_bytes) = (state.start, state.bytes.saturating_sub(state.dropped_bytes));
+    let (mut start, mut stored_bytes) = (state.start, state.total_bytes.saturating_sub(state.dropped_bytes));
     while stored_bytes > retained_bytes {
-        let rows = index.read_lane(lane, start, ROWS_PER_LOOKUP)?;
-        if rows.is_empty() {
+        let indexed_frames = index.read_lane(lane, start, INDEX_ENTRIES_PER_LOOKUP)?;
+        if indexed_frames.is_empty() {
             break;
         }
-        for frame in rows {
+        for frame in indexed_frames {
             let remaining_bytes = stored_bytes
                 .saturating_sub(u64::from(frame.location.len).saturating_sub(FRAME_HEADER_BYTES as u64));
             if remaining_bytes < retained_bytes {
@@ -97,7 +103,7 @@ fn start_by_bytes(
 
 /// Returns the offset of the first frame received after `cutoff`. Uses binary search, because time never decreases
 /// within a lane.
-fn start_by_age(
+fn start_for_age_limit(
     reader: &Reader,
     lane: Lane,
     state: &LaneState,
@@ -110,17 +116,17 @@ fn start_by_age(
     let (mut low, mut high) = (start, state.end);
     while low < high {
         // Check the oldest frame first, because it has usually not expired.
-        let middle = if low == start { low } else { Offset(low.0 + (high.0 - low.0) / 2) };
+        let middle_offset = if low == start { low } else { Offset(low.0 + (high.0 - low.0) / 2) };
         // If a mirror never received this offset, the lookup returns the next stored frame, or none.
-        let Some(frame) = reader.index().read_lane(lane, middle, 1)?.pop() else {
-            high = middle;
+        let Some(frame) = reader.index().read_lane(lane, middle_offset, 1)?.pop() else {
+            high = middle_offset;
             continue;
         };
         let received_at = reader.header(frame.shard, frame.seq)?.map(|header| header.hlc.time());
         match received_at {
             Some(received_at) if received_at <= cutoff => low = frame.next_offset().max(Offset(low.0 + 1)),
-            _ if middle == start => return Ok(start),
-            _ => high = frame.base_offset.min(middle).max(low),
+            _ if middle_offset == start => return Ok(start),
+            _ => high = frame.base_offset.min(middle_offset).max(low),
         }
     }
     Ok(low)

@@ -37,8 +37,9 @@ impl RetentionClock {
                 (Some(add_duration(last_time, elapsed)), elapsed)
             }
             None => {
-                self.distrusted_for = read_stored(index, DISTRUST_DURATION_KEY)?.map(Duration::from_millis);
-                (read_stored(index, &[])?.map(Timestamp).or(newest_event_time(index)?), Duration::ZERO)
+                self.distrusted_for =
+                    read_stored_u64(index, DISTRUST_DURATION_KEY)?.map(Duration::from_millis);
+                (read_stored_u64(index, &[])?.map(Timestamp).or(newest_event_time(index)?), Duration::ZERO)
             }
         };
         let previous_distrust = self.distrusted_for.take();
@@ -60,8 +61,9 @@ impl RetentionClock {
         self.last_reading = Some((now, instant));
         index.put_cursor(CursorKind::Clock, &[], &now.0.to_be_bytes())?;
         if self.distrusted_for != previous_distrust {
-            let distrusted_for =
-                self.distrusted_for.map(|distrusted_for| millis(distrusted_for).to_be_bytes().to_vec());
+            let distrusted_for = self
+                .distrusted_for
+                .map(|distrusted_for| duration_to_millis(distrusted_for).to_be_bytes().to_vec());
             index.put_cursor(
                 CursorKind::Clock,
                 DISTRUST_DURATION_KEY,
@@ -74,21 +76,21 @@ impl RetentionClock {
 
 /// Adds a duration to a timestamp, saturating on overflow.
 pub(crate) fn add_duration(time: Timestamp, elapsed: Duration) -> Timestamp {
-    Timestamp(time.0.saturating_add(millis(elapsed)))
+    Timestamp(time.0.saturating_add(duration_to_millis(elapsed)))
 }
 
-fn millis(duration: Duration) -> u64 {
+fn duration_to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns when the newest stored event was received. On the first run, this is the only time that the clock can be
-/// checked against.
+/// Returns when the newest stored event was received. On the cleaner's first run, there is no other reference for
+/// detecting a clock jump.
 fn newest_event_time(index: &Index) -> Result<Option<Timestamp>, IndexError> {
     Ok(index.all_lanes()?.into_iter().map(|(_, state)| state.last_hlc.time()).max())
 }
 
 /// Reads a value that an earlier pass stored in the index, possibly before a restart.
-fn read_stored(index: &Index, index_key: &[u8]) -> Result<Option<u64>, IndexError> {
+fn read_stored_u64(index: &Index, index_key: &[u8]) -> Result<Option<u64>, IndexError> {
     let bytes = index.cursor(CursorKind::Clock, index_key)?;
     Ok(bytes.and_then(|bytes| Some(u64::from_be_bytes(bytes.try_into().ok()?))))
 }
@@ -143,8 +145,8 @@ mod tests {
         for hour in 0..200 {
             // The clock is wrong for 20 hours, then right for the next 20.
             let true_time = add_duration(START, HOUR * hour);
-            let is_wrong = hour / 20 % 2 == 1;
-            let clock = if is_wrong { add_duration(true_time, TEN_YEARS) } else { true_time };
+            let is_clock_wrong = hour / 20 % 2 == 1;
+            let clock = if is_clock_wrong { add_duration(true_time, TEN_YEARS) } else { true_time };
             assert_eq!(retention_clock.now(&index, clock, start + HOUR * hour).unwrap(), true_time, "{hour}");
         }
     }

@@ -13,23 +13,22 @@ use meridian_storage::index::{Index, IndexError};
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 use parking_lot::Mutex;
 
-/// Returns the last frame of a shard that all other regions have mirrored. `None` if another region is the origin,
-/// which then holds the data for the others.
+/// Returns the last frame of a shard that all other regions have mirrored. `None` if this region only mirrors the
+/// shard, because only the origin retains data for other regions.
 pub type MirroredThrough = Arc<dyn Fn(ShardId) -> Option<Seq> + Send + Sync>;
 
 /// Events that arrive already expired, for example after a region outage, stay readable for this long, or for the
 /// retention period if that is shorter.
 const LATE_ARRIVAL_GRACE: Duration = Duration::from_secs(3600);
-/// Interval between snapshots of the shards' applied marks.
+/// Interval between snapshots of each shard's last applied seq.
 const SNAPSHOT_INTERVAL_MS: u64 = 60_000;
-/// Number of index rows read at a time.
-const ROWS_PER_LOOKUP: usize = 1024;
+const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
 
 /// Tracks the expired events that are held for other regions or for late readers.
 #[derive(Default)]
 pub struct RetentionHolds {
     policy: OnceLock<HoldPolicy>,
-    state: Mutex<State>,
+    state: Mutex<HoldsState>,
 }
 
 struct HoldPolicy {
@@ -38,15 +37,15 @@ struct HoldPolicy {
 }
 
 #[derive(Default)]
-struct State {
+struct HoldsState {
     /// Number of the current pass over all lanes.
     pass_number: u64,
     lanes: HashMap<Lane, HeldRange>,
     /// Maximum bytes of expired events that one lane may keep for other regions in this cleaner pass.
     lane_limit_bytes: u64,
-    is_full: bool,
-    /// Snapshots of the shards' applied marks from the last hour, plus the latest one before that.
-    snapshots: VecDeque<(Timestamp, BTreeMap<ShardId, Seq>)>,
+    is_disk_full: bool,
+    /// Snapshots of each shard's last applied seq, taken during the last hour, plus the newest older snapshot.
+    applied_seq_snapshots: VecDeque<(Timestamp, BTreeMap<ShardId, Seq>)>,
 }
 
 /// The expired offsets of a lane that are kept until other regions have mirrored them.
@@ -75,12 +74,12 @@ impl RetentionHolds {
         self.policy.get().map_or(0, |policy| policy.max_bytes)
     }
 
-    /// Records the applied marks at startup. Frames below them do not count as late arrivals.
+    /// Records each shard's last applied seq at startup. Frames up to that seq do not count as late arrivals.
     pub(crate) fn init(&self, shards: impl IntoIterator<Item = (ShardId, Seq)>) {
         self.state.lock().record_snapshot(Timestamp(0), shards);
     }
 
-    /// Starts a pass over all lanes. `shards` gives the current applied mark of each shard.
+    /// Starts a cleaner pass over all lanes. `shards` gives each shard's last applied seq.
     pub(crate) fn begin_pass(
         &self,
         now: Timestamp,
@@ -91,9 +90,11 @@ impl RetentionHolds {
         let previous_pass = state.pass_number;
         state.lanes.retain(|_, held_range| held_range.pass_number == previous_pass);
         state.pass_number += 1;
-        state.is_full = is_full;
-        let mut sizes: Vec<u64> = state.lanes.values().map(|held_range| held_range.bytes).collect();
-        state.lane_limit_bytes = if is_full { 0 } else { fair_share(&mut sizes, self.max_bytes()) };
+        state.is_disk_full = is_full;
+        let mut held_bytes_per_lane: Vec<u64> =
+            state.lanes.values().map(|held_range| held_range.bytes).collect();
+        state.lane_limit_bytes =
+            if is_full { 0 } else { fair_share(&mut held_bytes_per_lane, self.max_bytes()) };
         state.record_snapshot(now, shards);
     }
 
@@ -109,7 +110,7 @@ impl RetentionHolds {
         let Some(mirrored) = policy.and_then(|policy| (policy.mirrored_through)(shard)) else {
             return Ok(end_offset);
         };
-        let (previous_range, current_pass, max_bytes) = {
+        let (previous_range, run_pass, max_bytes) = {
             let state = self.state.lock();
             (state.lanes.get(&lane).copied(), state.pass_number, state.lane_limit_bytes)
         };
@@ -134,15 +135,15 @@ impl RetentionHolds {
         let held_range = trim_to_limit(
             index,
             lane,
-            HeldRange { start_offset: first_unmirrored, end_offset, bytes, pass_number: current_pass },
+            HeldRange { start_offset: first_unmirrored, end_offset, bytes, pass_number: run_pass },
             max_bytes,
         )?;
         self.state.lock().lanes.insert(lane, held_range);
         Ok(held_range.start_offset)
     }
 
-    /// Returns the first offset in `expired` to keep because it was mirrored to this node so recently that consumers
-    /// have had no time to read it.
+    /// Returns the first offset in `expired` that must be kept for consumers. Events are kept if they were mirrored to
+    /// this node too recently to have been read.
     pub(crate) fn hold_for_readers(
         &self,
         index: &Index,
@@ -153,45 +154,49 @@ impl RetentionHolds {
         let policy = self.policy.get().filter(|_| !expired.is_empty());
         let is_mirror = policy.is_some_and(|policy| (policy.mirrored_through)(shard).is_none());
         let grace_ms = u64::try_from(age.min(LATE_ARRIVAL_GRACE).as_millis()).unwrap_or(u64::MAX);
-        let applied_before = {
+        let applied_before_grace = {
             let state = self.state.lock();
-            if !is_mirror || state.is_full {
+            if !is_mirror || state.is_disk_full {
                 return Ok(expired.end);
             }
             state.applied_seq_at(shard, Timestamp(now.0.saturating_sub(grace_ms)))
         };
-        first_offset_after_seq(index, lane, expired, applied_before)
+        first_offset_after_seq(index, lane, expired, applied_before_grace)
     }
 }
 
-impl State {
+impl HoldsState {
     fn record_snapshot(&mut self, now: Timestamp, shards: impl IntoIterator<Item = (ShardId, Seq)>) {
         // If the clock was set back, discard the snapshots that now lie in the future.
-        while self.snapshots.pop_back_if(|(timestamp, _)| *timestamp > now).is_some() {}
-        if self.snapshots.back().is_none_or(|(timestamp, _)| now.0 >= timestamp.0 + SNAPSHOT_INTERVAL_MS) {
+        while self.applied_seq_snapshots.pop_back_if(|(timestamp, _)| *timestamp > now).is_some() {}
+        if self
+            .applied_seq_snapshots
+            .back()
+            .is_none_or(|(timestamp, _)| now.0 >= timestamp.0 + SNAPSHOT_INTERVAL_MS)
+        {
             // The first snapshot covers data that existed before startup.
-            let timestamp = if self.snapshots.is_empty() { Timestamp(0) } else { now };
-            self.snapshots.push_back((timestamp, shards.into_iter().collect()));
+            let timestamp = if self.applied_seq_snapshots.is_empty() { Timestamp(0) } else { now };
+            self.applied_seq_snapshots.push_back((timestamp, shards.into_iter().collect()));
         }
         let cutoff = Timestamp(now.0.saturating_sub(LATE_ARRIVAL_GRACE.as_secs() * 1000));
-        while self.snapshots.get(1).is_some_and(|(timestamp, _)| *timestamp <= cutoff) {
-            self.snapshots.pop_front();
+        while self.applied_seq_snapshots.get(1).is_some_and(|(timestamp, _)| *timestamp <= cutoff) {
+            self.applied_seq_snapshots.pop_front();
         }
     }
 
     /// Returns a shard's last applied seq from the latest snapshot at or before `timestamp`.
     fn applied_seq_at(&self, shard: ShardId, timestamp: Timestamp) -> Seq {
-        let snapshot = self.snapshots.iter().rev().find(|(snapshot, _)| *snapshot <= timestamp);
+        let snapshot = self.applied_seq_snapshots.iter().rev().find(|(snapshot, _)| *snapshot <= timestamp);
         snapshot.and_then(|(_, shards)| shards.get(&shard).copied()).unwrap_or_default()
     }
 }
 
 /// Returns the per-lane limit that keeps the total within `max_bytes`, without shrinking the small lanes.
-fn fair_share(sizes: &mut [u64], max_bytes: u64) -> u64 {
-    sizes.sort_unstable();
+fn fair_share(held_bytes_per_lane: &mut [u64], max_bytes: u64) -> u64 {
+    held_bytes_per_lane.sort_unstable();
     let mut remaining_bytes = max_bytes;
-    for (position, size) in sizes.iter().enumerate() {
-        let equal_share = remaining_bytes / (sizes.len() - position) as u64;
+    for (position, size) in held_bytes_per_lane.iter().enumerate() {
+        let equal_share = remaining_bytes / (held_bytes_per_lane.len() - position) as u64;
         if *size > equal_share {
             return equal_share;
         }
@@ -217,12 +222,12 @@ fn first_offset_after_seq(
     }
     let (mut low, mut high) = (from, to);
     while low < high {
-        let middle = if low == from { low } else { Offset(low.0 + (high.0 - low.0) / 2) };
-        match index.read_lane(lane, middle, 1)?.pop() {
-            Some(frame) if frame.seq <= seq => low = frame.next_offset().max(Offset(middle.0 + 1)),
-            Some(_) if middle == from => return Ok(from),
-            Some(frame) => high = frame.base_offset.min(middle).max(low),
-            None => high = middle,
+        let middle_offset = if low == from { low } else { Offset(low.0 + (high.0 - low.0) / 2) };
+        match index.read_lane(lane, middle_offset, 1)?.pop() {
+            Some(frame) if frame.seq <= seq => low = frame.next_offset().max(Offset(middle_offset.0 + 1)),
+            Some(_) if middle_offset == from => return Ok(from),
+            Some(frame) => high = frame.base_offset.min(middle_offset).max(low),
+            None => high = middle_offset,
         }
     }
     Ok(low.min(to))
@@ -232,11 +237,11 @@ fn first_offset_after_seq(
 fn bytes_within(index: &Index, lane: Lane, range: Range<Offset>) -> Result<u64, IndexError> {
     let (mut next_offset, mut bytes) = (range.start, 0);
     while next_offset < range.end {
-        let rows = index.read_lane(lane, next_offset, ROWS_PER_LOOKUP)?;
-        if rows.is_empty() {
+        let indexed_frames = index.read_lane(lane, next_offset, INDEX_ENTRIES_PER_LOOKUP)?;
+        if indexed_frames.is_empty() {
             break;
         }
-        for frame in rows {
+        for frame in indexed_frames {
             next_offset = frame.next_offset();
             if next_offset > range.end {
                 break;
@@ -255,11 +260,11 @@ fn trim_to_limit(
     max_bytes: u64,
 ) -> Result<HeldRange, IndexError> {
     while held_range.bytes > max_bytes && held_range.start_offset < held_range.end_offset {
-        let rows = index.read_lane(lane, held_range.start_offset, ROWS_PER_LOOKUP)?;
-        if rows.is_empty() {
+        let indexed_frames = index.read_lane(lane, held_range.start_offset, INDEX_ENTRIES_PER_LOOKUP)?;
+        if indexed_frames.is_empty() {
             break;
         }
-        for frame in rows {
+        for frame in indexed_frames {
             if held_range.bytes <= max_bytes || frame.next_offset() > held_range.end_offset {
                 return Ok(held_range);
             }
@@ -317,10 +322,10 @@ mod tests {
             for (from, to) in [(0, 40), (0, 0), (4, 21), (7, 40), (38, 40)] {
                 let first_unread =
                     frames.iter().find(|frame| frame.next_offset().0 > from && frame.seq.0 > seq);
-                let expected = first_unread.map_or(to, |frame| frame.base_offset.0.clamp(from, to));
-                let actual =
+                let expected_offset = first_unread.map_or(to, |frame| frame.base_offset.0.clamp(from, to));
+                let actual_offset =
                     first_offset_after_seq(&index, lane, Offset(from)..Offset(to), Seq(seq)).unwrap();
-                assert_eq!(actual.0, expected, "after {seq} within {from}..{to}");
+                assert_eq!(actual_offset.0, expected_offset, "after {seq} within {from}..{to}");
             }
         }
     }
@@ -334,23 +339,23 @@ mod tests {
             "the readers are not known yet"
         );
         let mirrored_seq = Arc::new(AtomicU64::new(4));
-        let shared_mark = mirrored_seq.clone();
-        holds.set_policy(Arc::new(move |_| Some(Seq(shared_mark.load(Ordering::Relaxed)))), 1_000);
-        let current_pass = |is_full| {
+        let shared_mirrored_seq = mirrored_seq.clone();
+        holds.set_policy(Arc::new(move |_| Some(Seq(shared_mirrored_seq.load(Ordering::Relaxed)))), 1_000);
+        let run_pass = |is_full| {
             holds.begin_pass(NOW, [], is_full);
             (holds.hold_for_mirrors(&index, lane_key, ALL_OFFSETS).unwrap().0, holds.held_bytes())
         };
-        assert_eq!(current_pass(false), (6, 1_700));
-        assert_eq!(current_pass(false), (20, 1_000), "the oldest go");
+        assert_eq!(run_pass(false), (6, 1_700));
+        assert_eq!(run_pass(false), (20, 1_000), "the oldest go");
         mirrored_seq.store(23, Ordering::Relaxed);
-        assert_eq!(current_pass(false), (32, 400), "it has read on");
+        assert_eq!(run_pass(false), (32, 400), "it has read on");
         assert_eq!(
             holds.hold_for_mirrors(&index, lane_key, Offset(36)..Offset(40)),
             Ok(Offset(36)),
             "the rest is trimmed"
         );
-        assert_eq!(current_pass(true), (40, 0), "a full disk has no room for that");
-        assert_eq!(current_pass(false).1, 400);
+        assert_eq!(run_pass(true), (40, 0), "a full disk has no room for that");
+        assert_eq!(run_pass(false).1, 400);
         holds.begin_pass(NOW, [], false);
         holds.begin_pass(NOW, [], false);
         assert_eq!(holds.held_bytes(), 0, "the lane keeps all again, or is gone");
@@ -362,16 +367,16 @@ mod tests {
         holds.init([(SHARD, Seq(4))]);
         holds.set_policy(Arc::new(|_| None), 1_000);
         let hour = Duration::from_secs(3_600);
-        let start_at = |now, age| {
+        let retained_start_at = |now, age| {
             holds.hold_for_readers(&index, lane_key, ALL_OFFSETS, (Timestamp(now), age)).unwrap().0
         };
         holds.begin_pass(NOW, [(SHARD, Seq(23))], false);
-        assert_eq!(start_at(NOW.0, hour * 24), 6, "all but what was there when the node started");
-        assert_eq!(start_at(NOW.0 + 60_000, hour / 60), 32, "no longer than its retention");
-        assert_eq!(start_at(NOW.0 + 3_599_999, hour * 24), 6);
-        assert_eq!(start_at(NOW.0 + 3_600_000, hour * 24), 32);
+        assert_eq!(retained_start_at(NOW.0, hour * 24), 6, "all but what was there when the node started");
+        assert_eq!(retained_start_at(NOW.0 + 60_000, hour / 60), 32, "no longer than its retention");
+        assert_eq!(retained_start_at(NOW.0 + 3_599_999, hour * 24), 6);
+        assert_eq!(retained_start_at(NOW.0 + 3_600_000, hour * 24), 32);
         holds.begin_pass(NOW, [], true);
-        assert_eq!(start_at(NOW.0, hour), 40);
+        assert_eq!(retained_start_at(NOW.0, hour), 40);
         let origin_holds = RetentionHolds::default();
         origin_holds.set_policy(Arc::new(|_| Some(Seq(0))), 1_000);
         assert_eq!(
@@ -391,19 +396,19 @@ mod tests {
     }
 
     #[test]
-    fn retains_applied_mark_snapshots_for_an_hour() {
+    fn retains_applied_seq_snapshots_for_an_hour() {
         let (hour, start) = (3_600_000, 10_000_000);
-        let mut state = State::default();
+        let mut state = HoldsState::default();
         for minute in 0..200 {
             state.record_snapshot(Timestamp(start + minute * 60_000), [(SHARD, Seq(100 + minute))]);
-            assert!(state.snapshots.len() <= 62, "{}", state.snapshots.len());
+            assert!(state.applied_seq_snapshots.len() <= 62, "{}", state.applied_seq_snapshots.len());
         }
         let now = start + 199 * 60_000;
         assert_eq!(state.applied_seq_at(SHARD, Timestamp(now)), Seq(299));
         assert_eq!(state.applied_seq_at(SHARD, Timestamp(now - 90_000)), Seq(297), "shortly before");
         assert_eq!(state.applied_seq_at(SHARD, Timestamp(now - hour)), Seq(239));
 
-        let mut state = State::default();
+        let mut state = HoldsState::default();
         state.record_snapshot(Timestamp(start), [(SHARD, Seq(7))]);
         assert_eq!(
             state.applied_seq_at(SHARD, Timestamp(start - hour)),

@@ -13,8 +13,8 @@ use parking_lot::{Mutex, RwLock};
 /// have just grown.
 const FRAME_OVERHEAD_BYTES: usize = 256;
 
-/// The memory budget shared by the tails of all shards on a node. It keeps the newest applied frames across all shards,
-/// so busy shards get most of the capacity.
+/// The memory budget that all shards on a node share for caching the ends of their logs. It keeps the newest applied
+/// frames across all shards, so busy shards get most of the capacity.
 #[derive(Debug)]
 pub struct TailCache {
     capacity_bytes: usize,
@@ -24,16 +24,16 @@ pub struct TailCache {
 /// All cached applied frames, oldest first.
 #[derive(Debug, Default)]
 struct EvictionQueue {
-    frames: VecDeque<(Weak<Tail>, Seq, usize)>,
-    bytes: usize,
+    frames: VecDeque<(Weak<LogTail>, Seq, usize)>,
+    total_bytes: usize,
 }
 
-/// The cached end of one shard's log: as many consecutive frames up to the applied mark as fit, and every frame after
-/// it.
+/// The cached end of one shard's log: the newest applied frames that fit in the cache, followed by all unapplied
+/// frames.
 #[derive(Debug)]
-pub struct Tail {
+pub struct LogTail {
     cache: Arc<TailCache>,
-    weak_self: Weak<Tail>,
+    weak_self: Weak<LogTail>,
     state: RwLock<TailState>,
 }
 
@@ -45,7 +45,7 @@ struct TailState {
     unapplied_frames: VecDeque<UnappliedFrame>,
 }
 
-/// A frame above the applied mark.
+/// A frame that is in the log but not yet applied to the index.
 #[derive(Clone, Debug)]
 pub(crate) enum UnappliedFrame {
     /// A frame that was appended since startup.
@@ -70,8 +70,8 @@ impl TailCache {
     }
 
     /// Creates an empty tail for a shard.
-    pub fn new_tail(self: &Arc<Self>) -> Arc<Tail> {
-        Arc::new_cyclic(|weak_self| Tail {
+    pub fn new_tail(self: &Arc<Self>) -> Arc<LogTail> {
+        Arc::new_cyclic(|weak_self| LogTail {
             cache: self.clone(),
             weak_self: weak_self.clone(),
             state: RwLock::default(),
@@ -79,17 +79,17 @@ impl TailCache {
     }
 
     /// Accounts for a tail's newly applied frames, and evicts the oldest frames of any shard that exceed the capacity.
-    fn track_and_evict(&self, tail: &Weak<Tail>, frames: impl Iterator<Item = (Seq, usize)>) {
-        let mut evictions: Vec<(Weak<Tail>, Seq)> = Vec::new();
+    fn track_and_evict(&self, tail: &Weak<LogTail>, frames: impl Iterator<Item = (Seq, usize)>) {
+        let mut evictions: Vec<(Weak<LogTail>, Seq)> = Vec::new();
         {
             let mut queue = self.eviction_queue.lock();
             for (seq, bytes) in frames {
-                queue.bytes += bytes;
+                queue.total_bytes += bytes;
                 queue.frames.push_back((tail.clone(), seq, bytes));
             }
-            while queue.bytes > self.capacity_bytes {
+            while queue.total_bytes > self.capacity_bytes {
                 let Some((tail, seq, bytes)) = queue.frames.pop_front() else { break };
-                queue.bytes -= bytes;
+                queue.total_bytes -= bytes;
                 match evictions.last_mut() {
                     Some((last_tail, through)) if last_tail.ptr_eq(&tail) => *through = seq,
                     _ => evictions.push((tail, seq)),
@@ -104,7 +104,7 @@ impl TailCache {
     }
 }
 
-impl Tail {
+impl LogTail {
     /// Evicts the applied frames up to and including `through`.
     fn evict_through(&self, through: Seq) {
         let mut state = self.state.write();
@@ -151,7 +151,8 @@ impl Tail {
         self.cache.track_and_evict(&self.weak_self, newly_applied.into_iter());
     }
 
-    /// Clears the applied frames after the log skipped dropped frames, because they are no longer contiguous with it.
+    /// Clears the cached applied frames. Called after installing a checkpoint, which leaves a gap between those frames
+    /// and the log end.
     pub(crate) fn clear_applied(&self) {
         let mut state = self.state.write();
         state.applied_frames.clear();
@@ -193,7 +194,7 @@ impl Tail {
         let state = self.state.read();
         let first_seq = state.applied_frames.front()?.header.seq;
         let position = usize::try_from(from.0.checked_sub(first_seq.0)?).ok()?;
-        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_frame: false };
+        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_admitted_frame: false };
         let frames: Vec<Frame> = state
             .applied_frames
             .iter()
@@ -212,16 +213,16 @@ impl Tail {
         let lane = state.lanes.get(&lane)?;
         let frame_at =
             |seq: Seq| state.applied_frames.get(usize::try_from(seq.0.checked_sub(first_seq.0)?).ok()?);
-        let end = frame_at(lane.back()?.1)?.header.next_offset();
-        if from >= end {
-            return Some((Vec::new(), end));
+        let end_offset = frame_at(lane.back()?.1)?.header.next_offset();
+        if from >= end_offset {
+            return Some((Vec::new(), end_offset));
         }
         // The frame that contains `from` is the last one that starts at or before it.
         let position = lane.partition_point(|(base_offset, _)| *base_offset <= from).checked_sub(1)?;
-        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_frame: false };
+        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_admitted_frame: false };
         let frames = lane.range(position..).map_while(|(_, seq)| frame_at(*seq));
         let frames = frames.take_while(|frame| budget.consume(frame.encoded_len())).cloned().collect();
-        Some((frames, end))
+        Some((frames, end_offset))
     }
 
     /// Returns the unapplied frames starting at `from`, up to `max_bytes` but at least one. `None` if `from` is applied
@@ -230,8 +231,8 @@ impl Tail {
         let state = self.state.read();
         let first_seq = state.unapplied_frames.front()?.seq();
         let position = usize::try_from(from.0.checked_sub(first_seq.0)?).ok()?;
-        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_frame: false };
-        let len = |frame: &UnappliedFrame| match frame {
+        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_admitted_frame: false };
+        let encoded_len_of = |frame: &UnappliedFrame| match frame {
             UnappliedFrame::InMemory(frame) => frame.encoded_len(),
             UnappliedFrame::OnDisk(_, location) => location.len as usize,
         };
@@ -239,7 +240,7 @@ impl Tail {
             .unapplied_frames
             .iter()
             .skip(position)
-            .take_while(|frame| budget.consume(len(frame)))
+            .take_while(|frame| budget.consume(encoded_len_of(frame)))
             .cloned()
             .collect();
         (!frames.is_empty()).then_some(frames)
@@ -276,15 +277,15 @@ impl TailState {
 /// A byte limit that always admits at least one frame.
 struct ByteBudget {
     remaining_bytes: usize,
-    has_frame: bool,
+    has_admitted_frame: bool,
 }
 
 impl ByteBudget {
     fn consume(&mut self, bytes: usize) -> bool {
-        let fits = !self.has_frame || bytes <= self.remaining_bytes;
-        self.has_frame = true;
+        let fits_budget = !self.has_admitted_frame || bytes <= self.remaining_bytes;
+        self.has_admitted_frame = true;
         self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
-        fits
+        fits_budget
     }
 }
 
@@ -295,7 +296,7 @@ mod tests {
     use super::*;
     use crate::tests_support::tick_frame;
 
-    fn push(tail: &Tail, frame: Frame) {
+    fn push(tail: &LogTail, frame: Frame) {
         let seq = frame.header.seq;
         tail.append(UnappliedFrame::InMemory(frame));
         tail.mark_applied(seq);
@@ -400,15 +401,15 @@ mod tests {
             push(&tail, frame);
         }
         let lane = tick_frame(2).header.lane();
-        let seqs = |from, max_bytes| {
+        let cached_seqs = |from, max_bytes| {
             tail.lane_frames(lane, Offset(from), max_bytes).map(|(frames, end)| {
                 (frames.iter().map(|frame| frame.header.seq.0).collect::<Vec<_>>(), end.0)
             })
         };
-        assert_eq!(seqs(0, 1 << 20), Some((vec![2, 4, 6], 6)));
-        assert_eq!(seqs(3, 1 << 20), Some((vec![4, 6], 6)), "the first may begin before");
-        assert_eq!(seqs(2, 1), Some((vec![4], 6)), "within the bytes, but at least one");
-        assert_eq!(seqs(6, 1 << 20), Some((vec![], 6)));
+        assert_eq!(cached_seqs(0, 1 << 20), Some((vec![2, 4, 6], 6)));
+        assert_eq!(cached_seqs(3, 1 << 20), Some((vec![4, 6], 6)), "the first may begin before");
+        assert_eq!(cached_seqs(2, 1), Some((vec![4], 6)), "within the bytes, but at least one");
+        assert_eq!(cached_seqs(6, 1 << 20), Some((vec![], 6)));
         let other_lane = Lane { partition: Partition(1), ..lane };
         assert!(
             tail.lane_frames(other_lane, Offset(0), 1 << 20).is_none(),

@@ -21,8 +21,9 @@ use crate::past_producers::find_past_producer;
 use crate::pending_requests::{PendingRequests, Responder};
 use crate::traced::TracedFrame;
 use crate::{
-    Ack, Effect, Election, FenceResponse, Input, Message, Peers, Placement, Progress, Reader, Rejection,
-    Replica, ReplicationError, RequestId, ShardKind, ShardTotals, StoreRows, Tail, frame_effects, tail,
+    Ack, Effect, Election, FenceResponse, Input, LogTail, Message, Peers, Placement, Progress,
+    PublishRejection, Reader, Replica, ReplicationError, RequestId, ShardKind, ShardTotals, StoreRows,
+    frame_effects, tail,
 };
 
 /// Maximum number of requests handled before their frames are submitted to the volume together.
@@ -41,7 +42,7 @@ pub type PartitionCounts = Arc<dyn Fn(StreamId) -> u32 + Send + Sync>;
 const MAX_EFFECTS_CAPACITY: usize = 1024;
 
 enum SyncReport {
-    /// The locations of the synced frames, and the applied mark that was synced with them.
+    /// The locations of the synced frames, and the last applied seq that the same write recorded.
     Frames(Vec<(LogPoint, FrameLocation)>, Seq),
     Truncation(LogPoint),
     Promise(LeaderEpoch),
@@ -56,7 +57,7 @@ pub(crate) struct PendingFrame {
     /// Whether the frame is synced, so that its location is known.
     pub is_flushed: bool,
     /// The frame's trace timing, if event tracing is enabled.
-    pub traced: Option<Box<TracedFrame>>,
+    pub trace_timing: Option<Box<TracedFrame>>,
 }
 
 pub(crate) struct ShardTask {
@@ -72,12 +73,12 @@ pub(crate) struct ShardTask {
     pub reader: Reader,
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
     pub traces: MaybeTraces,
-    pub tail: Arc<Tail>,
-    pub unapplied: VecDeque<PendingFrame>,
+    pub tail: Arc<LogTail>,
+    pub unapplied_frames: VecDeque<PendingFrame>,
     pub totals: ShardTotals,
     pub applied_mark_delay: Duration,
-    /// The applied mark that recovery found in the volume.
-    pub recovered_applied: Seq,
+    /// The last applied seq that recovery found recorded in the volume.
+    pub recovered_applied_seq: Seq,
 }
 
 /// The mutable state of a running shard task.
@@ -91,11 +92,12 @@ struct TaskState {
     effects: Vec<Effect>,
     /// Entries for the next submission to the volume.
     unsubmitted_entries: Vec<Entry>,
-    /// The last applied seq that was submitted to the volume. `synced_applied_mark` is the last one that is synced.
+    /// The last applied seq that was submitted for writing to the volume. `synced_applied_mark` is the last such seq
+    /// that is on disk.
     submitted_applied_mark: Seq,
     synced_applied_mark: Seq,
-    /// The time at which to write the applied mark, unless it is submitted with frames before then.
-    mark_deadline: Option<Instant>,
+    /// The time at which to write the last applied seq to the volume, unless a write of frames records it sooner.
+    applied_mark_deadline: Option<Instant>,
     applied_hlc: Hlc,
     fault: Option<ReplicationError>,
     sync_tx: mpsc::UnboundedSender<SyncReport>,
@@ -133,7 +135,7 @@ impl ShardTask {
             unsubmitted_entries: Vec::new(),
             submitted_applied_mark: marks.applied,
             synced_applied_mark: marks.applied,
-            mark_deadline: None,
+            applied_mark_deadline: None,
             fault: None,
             sync_tx,
             weak_sender,
@@ -144,9 +146,9 @@ impl ShardTask {
             is_feeding: false,
             checkpoint_queue: CheckpointQueue::default(),
         };
-        // Apply up to the recovered mark before the shard is visible, because its reported progress decides what
-        // survives if other replicas are lost.
-        state.step(Input::RecoveredAppliedMark(state.task.recovered_applied));
+        // Reapply the frames that were applied before the restart, before the shard becomes visible. If other replicas
+        // are lost, this shard's reported progress decides which frames survive.
+        state.step(Input::RecoveredAppliedMark(state.task.recovered_applied_seq));
         state.apply_pending();
         state.publish_progress(true);
         (handle, tokio::spawn(state.run(inbox, sync_rx)))
@@ -166,7 +168,7 @@ impl TaskState {
         self.try_self_election();
         self.apply_pending();
         self.submit_to_volume();
-        let mut burst = Vec::with_capacity(MAX_REQUESTS_PER_BURST);
+        let mut request_burst = Vec::with_capacity(MAX_REQUESTS_PER_BURST);
         loop {
             let mut flushed = false;
             // Handle flush reports first, because they free memory and acknowledge clients.
@@ -184,17 +186,17 @@ impl TaskState {
                         self.on_synced(report);
                     }
                 }
-                count = inbox.recv_many(&mut burst, MAX_REQUESTS_PER_BURST) => {
+                count = inbox.recv_many(&mut request_burst, MAX_REQUESTS_PER_BURST) => {
                     if count == 0 {
                         return;
                     }
-                    for request in burst.drain(..) {
+                    for request in request_burst.drain(..) {
                         self.on_request(request);
                         self.apply_pending();
                     }
                 }
-                () = sleep_until_deadline(self.mark_deadline) => {
-                    self.mark_deadline = None;
+                () = sleep_until_deadline(self.applied_mark_deadline) => {
+                    self.applied_mark_deadline = None;
                     self.queue_applied_mark();
                 }
             }
@@ -210,8 +212,8 @@ impl TaskState {
     /// The shard handles nothing else while a checkpoint is written, because the order in the volume must match the
     /// order of the log.
     async fn drain_checkpoint_queue(&mut self) {
-        while let Some(next) = self.checkpoint_queue.next_item() {
-            match next {
+        while let Some(next_seq) = self.checkpoint_queue.next_item() {
+            match next_seq {
                 QueueItem::Frames(epoch, FrameSource::Link, frames) => {
                     frames.into_iter().for_each(|frame| self.step(Input::Mirror { epoch, frame }));
                 }
@@ -220,22 +222,22 @@ impl TaskState {
                     self.step(Input::PeerMessage { node, message, applied_point: None });
                 }
                 QueueItem::Checkpoint(epoch, frame) => {
-                    let next = self.task.replica.log_end().seq.next();
+                    let next_seq = self.task.replica.log_end().seq.next();
                     if self.task.replica.contains(frame.header.last_seq()) {
                         self.checkpoint_queue.pop_checkpoint();
                         continue;
                     }
-                    match self.task.replica.may_skip(epoch) {
+                    match self.task.replica.may_install_checkpoint(epoch) {
                         // Install the checkpoint only if it continues the log, because a gap before it means that
                         // frames were lost in transit.
-                        Some(true) if frame.header.seq <= next => {}
+                        Some(true) if frame.header.seq <= next_seq => {}
                         None => return,
                         Some(_) => {
                             self.checkpoint_queue.clear();
                             return self.step(Input::Connected);
                         }
                     }
-                    if !self.install_checkpoint(&frame, next).await {
+                    if !self.install_checkpoint(&frame, next_seq).await {
                         return;
                     }
                     self.checkpoint_queue.pop_checkpoint();
@@ -258,7 +260,8 @@ impl TaskState {
                 return false;
             }
         };
-        // Keep the events that this replica already has in each lane, even if later ones were dropped.
+        // The checkpoint must not discard events that this replica already stores, even if the sender deleted later
+        // events of the same lane.
         let dropped_run = dropped_run.for_replica(next_seq, |stream, partition| {
             let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten()?;
             (lane.start < lane.end).then_some(lane.start)
@@ -288,19 +291,22 @@ impl TaskState {
             self.synced_applied_mark.max(dropped_run.last_seq()),
         );
         self.task.tail.clear_applied();
-        self.step(Input::Skipped(dropped_run));
+        self.step(Input::SkippedDroppedRun(dropped_run));
         true
     }
 
     fn try_self_election(&mut self) {
         let replica = &self.task.replica;
-        let promised = replica.promised_epoch();
-        let self_election =
-            self.task.placement.start_election(self.task.shard, promised, replica.log_end().to_log_end());
+        let promised_epoch = replica.promised_epoch();
+        let self_election = self.task.placement.start_election(
+            self.task.shard,
+            promised_epoch,
+            replica.log_end().to_log_end(),
+        );
         if let Some(election) = self_election {
             let epoch = election.epoch;
             // There is no other replica, so the local promise is the latest epoch.
-            self.step(Input::LatestEpoch { epoch: promised, never_led: false });
+            self.step(Input::LatestEpoch { epoch: promised_epoch, never_led: false });
             self.self_election = Some(election);
             self.step(Input::Fence { epoch });
         }
@@ -359,8 +365,8 @@ impl TaskState {
             Request::PeerMessage(node, Message::Frames { epoch, frames, committed })
                 if self.checkpoint_queue.must_queue(&frames) =>
             {
-                // Pass on the committed mark now, because earlier frames must be applied before a checkpoint is
-                // installed.
+                // Deliver the leader's commit position now, because earlier frames must be committed and applied
+                // before a checkpoint is installed.
                 let message = Message::Committed { epoch, seq: committed };
                 self.step(Input::PeerMessage { node, message, applied_point: None });
                 self.checkpoint_queue.enqueue(epoch, FrameSource::Leader(node, committed), frames);
@@ -379,19 +385,19 @@ impl TaskState {
         }
     }
 
-    /// Looks up the applied frame that the replica needs to handle `message`, if any. Returns `None` if the frame is
-    /// unreadable, and retries the message later, when it may be repaired.
+    /// Looks up the applied frame that the replica needs to handle `message`, if any. If that frame is unreadable,
+    /// returns `None` and retries the message later, since the frame may be repaired by then.
     fn lookup_for_probe(&self, node: NodeId, message: &Message) -> Option<Option<LogPoint>> {
         let Some((seq, epoch)) = self.task.replica.required_lookup(message) else { return Some(None) };
-        if let Message::Probe { point: probed_point, is_trusted, .. } = message
+        if let Message::Probe { point: probed_point, is_known_to_match, .. } = message
             && self.task.reader.is_dropped(self.task.shard, seq).unwrap_or(false)
         {
-            // The frame was dropped and cannot be compared. Accept it if the sender knows that it is committed, as all
-            // frames of a mirror are.
-            let is_match = *is_trusted || self.task.kind == ShardKind::Mirror;
+            // The probed frame was deleted here, so it cannot be compared. Accept it as a match if it is known to be
+            // committed, which is true of every frame in a mirror.
+            let is_match = *is_known_to_match || self.task.kind == ShardKind::Mirror;
             return Some(Some(if is_match { *probed_point } else { LogPoint::START }));
         }
-        let error = match self.task.reader.newest_point(self.task.shard, seq, epoch) {
+        let error = match self.task.reader.newest_point_up_to(self.task.shard, seq, epoch) {
             Ok(point) => return Some(Some(point)),
             Err(error) => error,
         };
@@ -439,12 +445,12 @@ impl TaskState {
                 }
             }
             SyncReport::Truncation(LogPoint { seq, chain_hash, .. }) => {
-                self.step(Input::Flushed { seq, chain: chain_hash })
+                self.step(Input::Flushed { seq, chain_hash })
             }
             SyncReport::Frames(locations, applied_mark) => {
                 self.synced_applied_mark = applied_mark;
                 let Some(first_unapplied_seq) =
-                    self.task.unapplied.front().map(|frame| frame.effects.header.seq)
+                    self.task.unapplied_frames.front().map(|frame| frame.effects.header.seq)
                 else {
                     return;
                 };
@@ -456,7 +462,8 @@ impl TaskState {
                         .checked_sub(first_unapplied_seq.0)
                         .and_then(|position| usize::try_from(position).ok());
                     // A frame that was truncated during the write is gone, or has been replaced by another.
-                    if let Some(frame) = position.and_then(|position| self.task.unapplied.get_mut(position))
+                    if let Some(frame) =
+                        position.and_then(|position| self.task.unapplied_frames.get_mut(position))
                         && frame.effects.header.chain_hash == point.chain_hash
                     {
                         frame.effects.location = location;
@@ -465,13 +472,13 @@ impl TaskState {
                     }
                 }
                 if let Some(LogPoint { seq, chain_hash, .. }) = last_flushed_point {
-                    self.step(Input::Flushed { seq, chain: chain_hash });
+                    self.step(Input::Flushed { seq, chain_hash });
                 }
             }
         }
     }
 
-    fn applied(&self) -> Seq {
+    fn applied_seq(&self) -> Seq {
         self.task.replica.marks().applied
     }
 
@@ -491,10 +498,14 @@ impl TaskState {
     fn execute(&mut self, effect: Effect) {
         match effect {
             Effect::Append(frame) => {
-                let placeholder = FrameLocation { file_number: 0, byte_offset: 0, len: 0 };
-                let effects = frame_effects(&frame, placeholder);
-                let traced = self.task.traces.as_ref().and_then(|_| TracedFrame::new(&frame));
-                self.task.unapplied.push_back(PendingFrame { effects, is_flushed: false, traced });
+                let placeholder_location = FrameLocation { file_number: 0, byte_offset: 0, len: 0 };
+                let effects = frame_effects(&frame, placeholder_location);
+                let trace_timing = self.task.traces.as_ref().and_then(|_| TracedFrame::new(&frame));
+                self.task.unapplied_frames.push_back(PendingFrame {
+                    effects,
+                    is_flushed: false,
+                    trace_timing,
+                });
                 self.task.tail.append(tail::UnappliedFrame::InMemory(frame.clone()));
                 self.unsubmitted_entries.push(Entry::Frame(frame));
             }
@@ -514,7 +525,7 @@ impl TaskState {
             Effect::WriteDoubt { from } => self.write_doubt(from),
             Effect::RespondToFence(response) => self.respond_to_fence(response),
             Effect::Send { to, message } => self.task.peers.send(self.task.shard, to, message),
-            Effect::Feed { to, epoch, after } => {
+            Effect::StartFeeding { to, epoch, after } => {
                 self.is_feeding = true;
                 self.task.peers.start_feeding(self.task.shard, to, epoch, after);
             }
@@ -538,7 +549,7 @@ impl TaskState {
     }
 
     /// Completes a request. If the caller has gone, the result is dropped but its events stay stored.
-    fn respond(&mut self, request: RequestId, result: Result<Ack, Rejection>) {
+    fn respond(&mut self, request: RequestId, result: Result<Ack, PublishRejection>) {
         match (self.pending_requests.take(request), result) {
             (Some(Responder::Publish(reply)), result) => reply.complete(result),
             (Some(Responder::Read(reply)), Err(rejection)) => drop(reply.send(Err(rejection))),
@@ -547,15 +558,15 @@ impl TaskState {
     }
 
     fn respond_to_fence(&mut self, response: FenceResponse) {
-        let (requested_epoch, promised) = match response {
+        let (requested_epoch, promised_epoch) = match response {
             FenceResponse::Promised { epoch, .. } => (epoch, epoch),
-            FenceResponse::Rejected { epoch, promised } => (epoch, promised),
+            FenceResponse::Rejected { epoch, promised: promised_epoch } => (epoch, promised_epoch),
         };
         for (epoch, reply) in std::mem::take(&mut self.pending_fences) {
             if epoch == requested_epoch {
                 let _ = reply.send(response);
-            } else if epoch < promised {
-                let _ = reply.send(FenceResponse::Rejected { epoch, promised });
+            } else if epoch < promised_epoch {
+                let _ = reply.send(FenceResponse::Rejected { epoch, promised: promised_epoch });
             } else {
                 self.pending_fences.push((epoch, reply));
             }
@@ -592,7 +603,8 @@ impl TaskState {
     /// volume's queue.
     fn truncate(&mut self, after: LogPoint) {
         self.submit_to_volume();
-        while self.task.unapplied.pop_back_if(|frame| frame.effects.header.seq > after.seq).is_some() {}
+        while self.task.unapplied_frames.pop_back_if(|frame| frame.effects.header.seq > after.seq).is_some() {
+        }
         self.task.tail.truncate(after.seq);
         let sync_tx = self.sync_tx.clone();
         let shard = self.task.shard;
@@ -605,16 +617,16 @@ impl TaskState {
         });
     }
 
-    /// Rewrites the last frame after a truncation that no append follows. Otherwise the volume would not know where
-    /// that frame is, and recovery would have to search all files.
+    /// Rewrites the log's last frame after a truncation, if no append follows. Otherwise the volume would not know that
+    /// frame's location, and recovery would have to search all files.
     fn rewrite_last_frame(&self) {
-        let (shard, end) = (self.task.shard, self.task.replica.log_end().seq);
-        if end == Seq::ZERO || end != self.applied() {
+        let (shard, end_seq) = (self.task.shard, self.task.replica.log_end().seq);
+        if end_seq == Seq::ZERO || end_seq != self.applied_seq() {
             return;
         }
         // Skip an unreadable frame, because it will be repaired from other replicas and recovery can still search for
         // it.
-        let frames = self.task.reader.frames(shard, end, 1).unwrap_or_default();
+        let frames = self.task.reader.frames(shard, end_seq, 1).unwrap_or_default();
         let Some(last_frame) = frames.into_iter().next() else { return };
         let (sync_tx, header) = (self.sync_tx.clone(), last_frame.header);
         self.task.writer.submit(Submission {
@@ -636,11 +648,11 @@ impl TaskState {
     }
 
     fn apply(&mut self, through: Seq) {
-        let count = usize::try_from(through.0 - self.applied().0)
+        let frame_count = usize::try_from(through.0 - self.applied_seq().0)
             .unwrap_or(usize::MAX)
-            .min(self.task.unapplied.len());
+            .min(self.task.unapplied_frames.len());
         // Apply in bounded batches, because rebuilding an index in one batch would use too much memory.
-        let mut remaining_frames = count;
+        let mut remaining_frames = frame_count;
         while remaining_frames > 0 {
             remaining_frames -= self.apply_batch(remaining_frames.min(MAX_APPLY_FRAMES));
         }
@@ -648,12 +660,14 @@ impl TaskState {
 
     /// Applies the next `count` frames in one batch, and returns `count`.
     fn apply_batch(&mut self, count: usize) -> usize {
-        let frames: Vec<PendingFrame> = self.task.unapplied.drain(..count).collect();
+        let frames: Vec<PendingFrame> = self.task.unapplied_frames.drain(..count).collect();
         let Some(through) = frames.last().map(|last_frame| last_frame.effects.header.seq) else {
             return count;
         };
         if frames.iter().any(|frame| !frame.is_flushed) {
-            self.fail_fatally(format!("internal error: tried to apply frames up to {through} before they were flushed to disk"));
+            self.fail_fatally(format!(
+                "internal error: tried to apply frames up to {through} before they were flushed to disk"
+            ));
             return count;
         }
         // Only the leader emits traces, so that each batch is traced once.
@@ -665,7 +679,7 @@ impl TaskState {
             return count;
         }
         for frame in frames {
-            if let (Some((traces, now)), Some(traced)) = (&traces, frame.traced) {
+            if let (Some((traces, now)), Some(traced)) = (&traces, frame.trace_timing) {
                 traced.emit(self.task.kind, *now, &**traces);
             }
             let header = frame.effects.header;
@@ -682,7 +696,7 @@ impl TaskState {
 
     /// Queues the applied mark for the volume, if it has advanced.
     fn queue_applied_mark(&mut self) {
-        let (shard, through) = (self.task.shard, self.applied());
+        let (shard, through) = (self.task.shard, self.applied_seq());
         if through > self.submitted_applied_mark {
             self.submitted_applied_mark = through;
             self.unsubmitted_entries.push(Entry::Applied { shard, through });
@@ -691,49 +705,49 @@ impl TaskState {
 
     fn submit_to_volume(&mut self) {
         if self.unsubmitted_entries.is_empty() {
-            if self.mark_deadline.is_none() && self.applied() > self.submitted_applied_mark {
-                self.mark_deadline = Some(Instant::now() + self.task.applied_mark_delay);
+            if self.applied_mark_deadline.is_none() && self.applied_seq() > self.submitted_applied_mark {
+                self.applied_mark_deadline = Some(Instant::now() + self.task.applied_mark_delay);
             }
             return;
         }
         self.queue_applied_mark();
-        self.mark_deadline = None;
+        self.applied_mark_deadline = None;
         let sync_tx = self.sync_tx.clone();
         let mut entries = std::mem::take(&mut self.unsubmitted_entries);
         if let from @ Some(_) = self.task.replica.doubt_to_write() {
             entries.insert(0, Entry::Doubt { shard: self.task.shard, from });
         }
-        let points: Vec<Option<LogPoint>> = entries.iter().map(log_point_of).collect();
+        let log_points: Vec<Option<LogPoint>> = entries.iter().map(log_point_of).collect();
         let applied_mark = self.submitted_applied_mark;
         self.task.writer.submit(Submission {
             shard: self.task.shard,
             entries,
             on_flushed: Box::new(move |flushed| {
-                let locations = points.into_iter().zip(flushed.locations);
+                let locations = log_points.into_iter().zip(flushed.locations);
                 let locations = locations.filter_map(|(point, location)| Some((point?, location?))).collect();
                 let _ = sync_tx.send(SyncReport::Frames(locations, applied_mark));
             }),
         });
     }
 
-    /// Publishes the current progress and wakes the watchers if it changed.
+    /// Publishes the current progress, and wakes the watchers if it changed.
     ///
-    /// An append alone wakes them only if followers are being fed. For other watchers, the following flush is soon
-    /// enough.
+    /// If the only change is an append, watchers are woken only while this node streams to followers. Other watchers
+    /// can wait for the following flush.
     fn publish_progress(&mut self, flushed: bool) {
         let new_progress = self.task.progress(self.applied_hlc, self.synced_applied_mark, self.fault.clone());
         let notify_on_append = flushed || self.is_feeding;
         let notify_pending = &mut self.notify_pending;
         self.progress.send_if_modified(|old_progress| {
-            let only_appended = Progress {
+            let is_append_only_change = Progress {
                 appended: new_progress.appended,
                 chain_hash: new_progress.chain_hash,
                 ..old_progress.clone()
             } == new_progress;
-            let changed = *old_progress != new_progress;
+            let has_changed = *old_progress != new_progress;
             *old_progress = new_progress;
-            *notify_pending |= changed;
-            let should_notify = *notify_pending && (notify_on_append || !only_appended);
+            *notify_pending |= has_changed;
+            let should_notify = *notify_pending && (notify_on_append || !is_append_only_change);
             *notify_pending &= !should_notify;
             should_notify
         });

@@ -48,8 +48,8 @@ pub fn build_publish(request: u64, event_count: u32, producer: Option<(i64, i32)
         builder = builder.with_producer(producer);
     }
     for i in 0..event_count {
-        let value = Some(Bytes::from(format!("event {i} of {request}")));
-        builder.push(&Event { value, ..Event::default() }).unwrap();
+        let event_value = Some(Bytes::from(format!("event {i} of {request}")));
+        builder.push(&Event { value: event_value, ..Event::default() }).unwrap();
     }
     Publish {
         request: RequestId(request),

@@ -48,10 +48,10 @@ impl AlignedBuf {
     }
 
     pub fn extend(&mut self, bytes: &[u8]) {
-        let end = self.len + bytes.len();
-        self.ensure_capacity(end);
-        self.allocation[self.aligned_start + self.len..self.aligned_start + end].copy_from_slice(bytes);
-        self.len = end;
+        let new_len = self.len + bytes.len();
+        self.ensure_capacity(new_len);
+        self.allocation[self.aligned_start + self.len..self.aligned_start + new_len].copy_from_slice(bytes);
+        self.len = new_len;
     }
 
     /// Appends zeros up to the next block boundary.

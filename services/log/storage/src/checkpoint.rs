@@ -55,9 +55,9 @@ pub struct DroppedLane {
     /// The offset after the last dropped event.
     pub end: Offset,
     /// Number of dropped events.
-    pub events: u64,
+    pub event_count: u64,
     /// Dropped payload bytes.
-    pub bytes: u64,
+    pub payload_bytes: u64,
     /// The HLC timestamp of the last dropped frame.
     pub last_hlc: Hlc,
     /// The highest known timestamp of the dropped events.
@@ -66,7 +66,7 @@ pub struct DroppedLane {
 
 /// The position of the last frame in a dropped run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DroppedEnd {
+pub struct DroppedRunEnd {
     pub seq: Seq,
     pub log_epoch: LogEpoch,
     pub hlc: Hlc,
@@ -99,9 +99,9 @@ impl DroppedRun {
     /// Fails if the frame is not a checkpoint, or this version cannot decode it.
     pub fn from_checkpoint(checkpoint: &Frame) -> Result<Self, &'static str> {
         let header = checkpoint.header;
-        let decoded =
+        let decoded_payload =
             if header.kind == FrameKind::Checkpoint { decode_payload(&checkpoint.payload) } else { None };
-        let (lanes, producers) = decoded.ok_or("the checkpoint cannot be decoded")?;
+        let (lanes, producers) = decoded_payload.ok_or("the checkpoint cannot be decoded")?;
         if header.last_seq() < header.seq {
             return Err("the checkpoint is corrupt: its last sequence number is lower than its first");
         }
@@ -119,9 +119,9 @@ impl DroppedRun {
     }
 
     /// Returns the seq, epoch, HLC and chain hash of the last dropped frame.
-    pub fn end(&self) -> DroppedEnd {
+    pub fn end(&self) -> DroppedRunEnd {
         let FrameHeader { log_epoch, hlc, chain_hash, .. } = self.last_header;
-        DroppedEnd { seq: self.last_seq(), log_epoch, hlc, chain_hash }
+        DroppedRunEnd { seq: self.last_seq(), log_epoch, hlc, chain_hash }
     }
 
     /// Returns the summary of each lane.
@@ -141,8 +141,8 @@ impl DroppedRun {
         epoch: ProducerEpoch,
         batch: RecentBatch,
     ) {
-        let state = self.producers.entry((stream, partition, id));
-        state.or_insert_with(|| ProducerState::new(epoch)).add(epoch, batch);
+        let producer_entry = self.producers.entry((stream, partition, id));
+        producer_entry.or_insert_with(|| ProducerState::new(epoch)).add(epoch, batch);
     }
 
     /// Returns the encoded size of the checkpoint frame. This is an upper bound if producers are omitted.
@@ -174,8 +174,11 @@ impl DroppedRun {
             self.lanes
                 .entry(*lane)
                 .and_modify(|existing| {
-                    let (events, bytes) = (existing.events + added.events, existing.bytes + added.bytes);
-                    *existing = DroppedLane { events, bytes, ..*added };
+                    let (event_count, payload_bytes) = (
+                        existing.event_count + added.event_count,
+                        existing.payload_bytes + added.payload_bytes,
+                    );
+                    *existing = DroppedLane { event_count, payload_bytes, ..*added };
                 })
                 .or_insert(*added);
         }
@@ -186,8 +189,9 @@ impl DroppedRun {
         true
     }
 
-    /// Adapts the dropped range for a replica whose next frame is `first_seq`. `retained_start` returns a lane's start
-    /// offset on that replica, so that the events it already has are kept.
+    /// Narrows the run of deleted frames to those that a replica lacks, given that its next frame is `first_seq`.
+    /// `retained_start` returns a lane's start offset on that replica, so that the replica keeps the events that it
+    /// already has.
     pub fn for_replica(
         mut self,
         first_seq: Seq,
@@ -216,8 +220,8 @@ impl DroppedRun {
             payload.put_u32_le(lane.tenant.0);
             payload.put_u64_le(lane.start.0);
             payload.put_u64_le(lane.end.0);
-            payload.put_u64_le(lane.events);
-            payload.put_u64_le(lane.bytes);
+            payload.put_u64_le(lane.event_count);
+            payload.put_u64_le(lane.payload_bytes);
             payload.put_u64_le(lane.last_hlc.0);
             payload.put_u64_le(lane.last_timestamp.0);
         }
@@ -238,7 +242,7 @@ impl DroppedRun {
                 payload.put_u64_le(batch.hlc.0);
             }
         }
-        let fields = FrameHeader {
+        let header_fields = FrameHeader {
             kind: FrameKind::Checkpoint,
             seq: self.first_seq,
             tenant: TenantId(0),
@@ -248,13 +252,13 @@ impl DroppedRun {
             events: 0,
             ..self.last_header
         };
-        let mut frame = Frame::build(fields, ChainHash::GENESIS, Bytes::from(payload));
+        let mut frame = Frame::build(header_fields, ChainHash::GENESIS, Bytes::from(payload));
         frame.header.chain_hash = self.last_header.chain_hash;
         frame
     }
 
-    /// Returns the seq that a producer's last batch must reach for the producer to be included. `None` if all producers
-    /// fit.
+    /// Returns the cutoff for including a producer in the checkpoint: its last batch must be at or after this seq.
+    /// `None` if all producers fit.
     fn min_included_seq(&self) -> Option<Seq> {
         let excess_producers =
             self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
@@ -270,20 +274,21 @@ impl DroppedRun {
             tenant: header.tenant,
             start: header.next_offset(),
             end: header.next_offset(),
-            events: u64::from(header.events),
-            bytes: u64::from(header.payload_len),
+            event_count: u64::from(header.events),
+            payload_bytes: u64::from(header.payload_len),
             last_hlc: header.hlc,
             last_timestamp: timestamp,
         };
         let lane = self.lanes.entry((header.stream, header.partition)).or_insert(DroppedLane {
-            events: 0,
-            bytes: 0,
+            event_count: 0,
+            payload_bytes: 0,
             ..frame_summary
         });
-        let (events, bytes) = (lane.events + frame_summary.events, lane.bytes + frame_summary.bytes);
+        let (event_count, payload_bytes) =
+            (lane.event_count + frame_summary.event_count, lane.payload_bytes + frame_summary.payload_bytes);
         *lane = DroppedLane {
-            events,
-            bytes,
+            event_count,
+            payload_bytes,
             last_timestamp: lane.last_timestamp.max(timestamp),
             ..frame_summary
         };
@@ -300,17 +305,17 @@ fn decode_payload(mut payload: &[u8]) -> Option<DecodedPayload> {
     }
     let (mut lanes, mut producers) = DecodedPayload::default();
     for _ in 0..read_count(bytes, ENCODED_LANE_BYTES, CHECKPOINT_LANES_MAX)? {
-        let key = (StreamId(bytes.try_get_u64_le().ok()?), Partition(bytes.try_get_u32_le().ok()?));
+        let map_key = (StreamId(bytes.try_get_u64_le().ok()?), Partition(bytes.try_get_u32_le().ok()?));
         let lane = DroppedLane {
             tenant: TenantId(bytes.try_get_u32_le().ok()?),
             start: Offset(bytes.try_get_u64_le().ok()?),
             end: Offset(bytes.try_get_u64_le().ok()?),
-            events: bytes.try_get_u64_le().ok()?,
-            bytes: bytes.try_get_u64_le().ok()?,
+            event_count: bytes.try_get_u64_le().ok()?,
+            payload_bytes: bytes.try_get_u64_le().ok()?,
             last_hlc: Hlc(bytes.try_get_u64_le().ok()?),
             last_timestamp: Timestamp(bytes.try_get_u64_le().ok()?),
         };
-        lanes.insert(key, lane);
+        lanes.insert(map_key, lane);
     }
     for _ in 0..read_count(bytes, PRODUCER_HEADER_BYTES, CHECKPOINT_PRODUCERS_MAX)? {
         let (stream, partition) =
@@ -318,7 +323,7 @@ fn decode_payload(mut payload: &[u8]) -> Option<DecodedPayload> {
         let (id, epoch) =
             (ProducerId(bytes.try_get_i64_le().ok()?), ProducerEpoch(bytes.try_get_i16_le().ok()?));
         let batch_count = usize::from(bytes.try_get_u8().ok()?);
-        let batches = (0..batch_count).map(|_| batch(bytes)).collect::<Option<Vec<_>>>()?;
+        let batches = (0..batch_count).map(|_| decode_recent_batch(bytes)).collect::<Option<Vec<_>>>()?;
         if !(1..=MAX_RECENT_BATCHES).contains(&batch_count) {
             return None;
         }
@@ -329,11 +334,11 @@ fn decode_payload(mut payload: &[u8]) -> Option<DecodedPayload> {
 
 /// Reads an item count, and checks it against `max_count` and the remaining bytes.
 fn read_count(bytes: &mut &[u8], min_item_bytes: usize, max_count: usize) -> Option<usize> {
-    let count = bytes.try_get_u32_le().ok()? as usize;
-    (count <= max_count && count * min_item_bytes <= bytes.len()).then_some(count)
+    let item_count = bytes.try_get_u32_le().ok()? as usize;
+    (item_count <= max_count && item_count * min_item_bytes <= bytes.len()).then_some(item_count)
 }
 
-fn batch(bytes: &mut &[u8]) -> Option<RecentBatch> {
+fn decode_recent_batch(bytes: &mut &[u8]) -> Option<RecentBatch> {
     Some(RecentBatch {
         first_sequence: bytes.try_get_i32_le().ok()?,
         last_sequence: bytes.try_get_i32_le().ok()?,
@@ -350,7 +355,7 @@ mod tests {
     use super::*;
 
     fn events_frame(seq: u64, stream: u64, base: u64, count: u32, prev_chain_hash: ChainHash) -> Frame {
-        let fields = FrameHeader {
+        let header_fields = FrameHeader {
             kind: FrameKind::Events,
             origin: Origin::default(),
             shard: ShardNo(3),
@@ -366,40 +371,46 @@ mod tests {
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
         };
-        Frame::build(fields, prev_chain_hash, Bytes::from_static(b"ten bytes."))
+        Frame::build(header_fields, prev_chain_hash, Bytes::from_static(b"ten bytes."))
     }
 
     #[test]
     fn checkpoint_summarises_dropped_frames_and_preserves_chain() {
-        let first = events_frame(1, 7, 0, 5, ChainHash::GENESIS);
-        let second = events_frame(2, 7, 5, 2, first.header.chain_hash);
-        let third = events_frame(3, 8, 0, 1, second.header.chain_hash);
-        let fourth = events_frame(4, 7, 7, 1, third.header.chain_hash);
-        let mut run = DroppedRun::new(&first.header, Timestamp(9));
-        run.add(&second.header, Timestamp(4));
-        assert!(run.try_append(&DroppedRun::new(&third.header, Timestamp(1))));
-        assert!(!run.try_append(&DroppedRun::new(&first.header, Timestamp(1))), "it does not come next");
+        let first_frame = events_frame(1, 7, 0, 5, ChainHash::GENESIS);
+        let second_frame = events_frame(2, 7, 5, 2, first_frame.header.chain_hash);
+        let third_frame = events_frame(3, 8, 0, 1, second_frame.header.chain_hash);
+        let fourth_frame = events_frame(4, 7, 7, 1, third_frame.header.chain_hash);
+        let mut run = DroppedRun::new(&first_frame.header, Timestamp(9));
+        run.add(&second_frame.header, Timestamp(4));
+        assert!(run.try_append(&DroppedRun::new(&third_frame.header, Timestamp(1))));
+        assert!(
+            !run.try_append(&DroppedRun::new(&first_frame.header, Timestamp(1))),
+            "it does not come next"
+        );
         let frame = Frame::parse(run.to_checkpoint().to_bytes()).unwrap();
         assert_eq!(
             (frame.header.seq, frame.header.last_seq(), frame.header.log_epoch),
             (Seq(1), Seq(3), LogEpoch(1))
         );
-        assert!(fourth.follows(frame.header.chain_hash));
+        assert!(fourth_frame.follows(frame.header.chain_hash));
         let decoded = DroppedRun::from_checkpoint(&frame).unwrap();
         let lanes: Vec<_> = decoded
             .lanes()
-            .map(|(stream, _, lane)| (stream.0, lane.end.0, lane.events, lane.bytes))
+            .map(|(stream, _, lane)| (stream.0, lane.end.0, lane.event_count, lane.payload_bytes))
             .collect();
         assert_eq!(lanes, [(7, 7, 7, 20), (8, 1, 1, 10)]);
         assert_eq!(decoded.lanes().next().unwrap().2.last_timestamp, Timestamp(9));
         let remaining_run = decoded.for_replica(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
-        let starts: Vec<_> = remaining_run.lanes().map(|(_, _, lane)| lane.start.0).collect();
+        let start_offsets: Vec<_> = remaining_run.lanes().map(|(_, _, lane)| lane.start.0).collect();
         let remaining_run = remaining_run.to_checkpoint().header;
-        assert_eq!((remaining_run.seq, remaining_run.last_seq(), starts), (Seq(2), Seq(3), vec![3, 1]));
-        assert!(DroppedRun::from_checkpoint(&first).is_err());
+        assert_eq!(
+            (remaining_run.seq, remaining_run.last_seq(), start_offsets),
+            (Seq(2), Seq(3), vec![3, 1])
+        );
+        assert!(DroppedRun::from_checkpoint(&first_frame).is_err());
     }
 
-    fn batch(seq: u64) -> RecentBatch {
+    fn decode_recent_batch(seq: u64) -> RecentBatch {
         let sequence = seq as i32;
         let (base_offset, seq, hlc) = (Offset(seq), Seq(seq), Hlc(seq));
         RecentBatch { first_sequence: sequence, last_sequence: sequence, base_offset, seq, hlc }
@@ -414,7 +425,7 @@ mod tests {
             run.record_batch(
                 (StreamId(7), Partition(0), ProducerId(seq as i64)),
                 ProducerEpoch(0),
-                batch(seq),
+                decode_recent_batch(seq),
             );
         }
         run
@@ -424,16 +435,16 @@ mod tests {
     fn checkpoint_includes_producers_of_dropped_batches() {
         let producer = |id| (StreamId(7), Partition(0), ProducerId(id));
         let mut joined_run = dropped_run(1, 2);
-        let mut next = dropped_run(3, 4);
-        next.record_batch(producer(1), ProducerEpoch(0), batch(4));
-        assert!(joined_run.try_append(&next));
+        let mut next_run = dropped_run(3, 4);
+        next_run.record_batch(producer(1), ProducerEpoch(0), decode_recent_batch(4));
+        assert!(joined_run.try_append(&next_run));
         let frame = joined_run.to_checkpoint();
         assert_eq!(frame.encoded_len(), joined_run.frame_len());
         let decoded = DroppedRun::from_checkpoint(&frame).unwrap();
         assert_eq!(decoded, DroppedRun { last_header: frame.header, ..joined_run });
         let batch_seqs = |run: &DroppedRun| {
-            let seqs = |state: &ProducerState| state.batches.iter().map(|batch| batch.seq.0).collect();
-            run.producers().map(|(_, _, id, state)| (id.0, seqs(state))).collect::<Vec<(i64, Vec<u64>)>>()
+            let seqs_of = |state: &ProducerState| state.batches.iter().map(|batch| batch.seq.0).collect();
+            run.producers().map(|(_, _, id, state)| (id.0, seqs_of(state))).collect::<Vec<(i64, Vec<u64>)>>()
         };
         assert_eq!(batch_seqs(&decoded), [(1, vec![1, 4]), (2, vec![2]), (3, vec![3]), (4, vec![4])]);
         let remaining_run = decoded.for_replica(Seq(3), |_, _| None);
@@ -446,9 +457,10 @@ mod tests {
 
     #[test]
     fn checkpoint_keeps_most_recent_producers_when_over_limit() {
-        let total = CHECKPOINT_PRODUCERS_MAX as u64 + 3;
-        let included_producers = DroppedRun::from_checkpoint(&dropped_run(1, total).to_checkpoint()).unwrap();
-        assert!(included_producers.producers().map(|(_, _, id, _)| id.0 as u64).eq(4..=total));
+        let producer_count = CHECKPOINT_PRODUCERS_MAX as u64 + 3;
+        let included_producers =
+            DroppedRun::from_checkpoint(&dropped_run(1, producer_count).to_checkpoint()).unwrap();
+        assert!(included_producers.producers().map(|(_, _, id, _)| id.0 as u64).eq(4..=producer_count));
     }
 
     #[test]

@@ -78,11 +78,11 @@ impl Compaction {
     ) -> Result<Option<Self>, CompactionError> {
         let mut frames_by_shard: BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, FrameLocation)>> =
             BTreeMap::new();
-        let mut locations = LocationCache { index, prefetched: HashMap::new() };
-        // Do not compact a file with a damaged write round, because the scan may have missed live frames in it.
+        let mut location_cache = LocationCache { index, prefetched: HashMap::new() };
+        // Do not compact a file that has any damage, because the scan may have missed live frames in the damaged part.
         let Ok(file_header) = &scanned_file.header else { return Ok(None) };
         let is_intact = |(round, number): (&ScannedRound, u64)| {
-            round.is_intact && round.unreadable_entries() == 0 && round.header.number == number
+            round.is_intact && round.unreadable_entries() == 0 && round.header.round_number == number
         };
         if !scanned_file.rounds.iter().zip(file_header.first_round..).all(is_intact) {
             return Ok(None);
@@ -91,14 +91,15 @@ impl Compaction {
             let ScannedEntry::Frame { header, location, .. } = entry else { continue };
             let shard = header.shard_id();
             if index.durable_mark(shard).is_none_or(|mark| mark.seq < header.last_seq()) {
-                // A truncated frame that was not replaced is permanently dead, since new appends go to other files.
+                // A frame beyond the log end was truncated and never replaced. It stays dead, because new appends go
+                // to other files.
                 if log_ends.get(&shard).is_some_and(|end| *end < header.seq) {
                     continue;
                 }
                 return Ok(None);
             }
             // If the index points elsewhere, the frame was rewritten, truncated or dropped.
-            if locations.location(shard, header.seq)? == Some(*location) {
+            if location_cache.location(shard, header.seq)? == Some(*location) {
                 frames_by_shard.entry(shard).or_default().insert(header.seq, (*header, *location));
             }
         }
@@ -110,12 +111,12 @@ impl Compaction {
                 let is_live = match header.kind {
                     FrameKind::Events => {
                         let lane = header.lane();
-                        let start = match lane_starts.get(&lane) {
-                            Some(start) => *start,
+                        let lane_start = match lane_starts.get(&lane) {
+                            Some(lane_start) => *lane_start,
                             None => index.lane(lane)?.map_or(Offset(u64::MAX), |state| state.start),
                         };
-                        lane_starts.insert(lane, start);
-                        header.next_offset() > start
+                        lane_starts.insert(lane, lane_start);
+                        header.next_offset() > lane_start
                     }
                     // A damaged frame is retained until it is repaired.
                     FrameKind::CursorCommit => {
@@ -129,7 +130,7 @@ impl Compaction {
                 if is_live {
                     compaction.live_frames.push_back((header, location));
                 } else {
-                    compaction.push_dropped(dropped_range(&header, location, volume)?);
+                    compaction.push_dropped(dropped_run_for_frame(&header, location, volume)?);
                     if header.kind == FrameKind::Events {
                         trimmed_lanes.insert(header.lane());
                     }
@@ -144,23 +145,23 @@ impl Compaction {
         let last_round_number = scanned_file
             .rounds
             .last()
-            .map_or(file_header.first_round.saturating_sub(1), |last| last.header.number);
+            .map_or(file_header.first_round.saturating_sub(1), |last| last.header.round_number);
         Ok(Some(Self { file_number: file_header.number, last_round_number, shards }))
     }
 
-    /// Returns the number of the file's last write round, which [`WriterHandle::release`](crate::WriterHandle::release)
-    /// requires.
+    /// Returns the number of the file's last write round (one write and fsync).
+    /// [`WriterHandle::release`](crate::WriterHandle::release) needs this number.
     pub fn last_round_number(&self) -> u64 {
         self.last_round_number
     }
 
     /// Returns the number of bytes that the compaction will write.
     pub fn live_bytes(&self) -> u64 {
-        let live = self.shards.iter().flat_map(|(_, compaction)| &compaction.live_frames);
-        let dropped = self.shards.iter().flat_map(|(_, compaction)| &compaction.dropped_runs);
-        let frames = live
+        let live_frames = self.shards.iter().flat_map(|(_, compaction)| &compaction.live_frames);
+        let dropped_runs = self.shards.iter().flat_map(|(_, compaction)| &compaction.dropped_runs);
+        let frames = live_frames
             .map(|(_, location)| u64::from(location.len))
-            .chain(dropped.map(|run| run.frame_len() as u64));
+            .chain(dropped_runs.map(|run| run.frame_len() as u64));
         frames.map(|bytes| RECORD_BYTES as u64 + bytes).sum()
     }
 
@@ -211,29 +212,31 @@ impl ShardCompaction {
         }
     }
 
-    /// Records in each dropped range the producer batches that may still be retried.
+    /// Adds idempotent producers' recent batches to the runs of dropped frames that contain them, so that retries are
+    /// still detected.
     fn attach_producer_batches(&mut self, lane: Lane, index: &Index) -> Result<(), IndexError> {
         let mut next_producer_id = Some(ProducerId(0));
         while let Some(first_id) = next_producer_id {
             let producers = index.producers_of(lane, first_id, PRODUCER_BATCH_SIZE)?;
             for (id, state) in &producers {
                 for batch in &state.batches {
-                    let position = self.dropped_runs.partition_point(|run| run.last_seq() < batch.seq);
+                    let run_index = self.dropped_runs.partition_point(|run| run.last_seq() < batch.seq);
                     if let Some(run) =
-                        self.dropped_runs.get_mut(position).filter(|run| run.first_seq() <= batch.seq)
+                        self.dropped_runs.get_mut(run_index).filter(|run| run.first_seq() <= batch.seq)
                     {
                         run.record_batch((lane.stream, lane.partition, *id), state.epoch, *batch);
                     }
                 }
             }
-            let last = producers.last().filter(|_| producers.len() == PRODUCER_BATCH_SIZE);
-            next_producer_id = last.and_then(|(last, _)| last.0.checked_add(1)).map(ProducerId);
+            let last_producer = producers.last().filter(|_| producers.len() == PRODUCER_BATCH_SIZE);
+            next_producer_id =
+                last_producer.and_then(|(last_producer, _)| last_producer.0.checked_add(1)).map(ProducerId);
         }
         Ok(())
     }
 
-    /// Merges each dropped range with adjacent checkpoints. Otherwise one checkpoint per compacted file would
-    /// accumulate for ever.
+    /// Merges each run of dropped frames with the adjacent checkpoints. Otherwise each compacted file would leave one
+    /// more checkpoint behind for ever.
     fn merge_adjacent_checkpoints(
         &mut self,
         shard: ShardId,
@@ -249,10 +252,11 @@ impl ShardCompaction {
                 if index.durable_mark(shard).is_none_or(|mark| mark.seq < last) {
                     return Ok(None);
                 }
-                let worth_merging = location.len as usize
+                let is_worth_merging = location.len as usize
                     <= SMALL_CHECKPOINT_BYTES.max(MAX_MERGE_RATIO * merged_with.frame_len());
-                // Checkpoints in this file are already among the dropped ranges.
-                if location.file_number == file || !worth_merging {
+                // Do not load a checkpoint from the file being compacted, because it is already among the dropped
+                // runs.
+                if location.file_number == file || !is_worth_merging {
                     return Ok(None);
                 }
                 // Leave a damaged checkpoint as it is.
@@ -262,8 +266,8 @@ impl ShardCompaction {
                     .map_err(|reason| CompactionError::Checkpoint(shard, first, reason))
             };
         for run in std::mem::take(&mut self.dropped_runs) {
-            // First try to join the previous dropped range, which may have become adjacent by absorbing another file's
-            // checkpoint.
+            // First try to join the previous run of dropped frames, which may have become adjacent by merging with
+            // another file's checkpoint.
             let mut last = self.dropped_runs.pop_back();
             let joined_previous = last.as_mut().is_some_and(|last| last.try_append(&run));
             let mut merged_run = if joined_previous { last.take().unwrap_or(run) } else { run };
@@ -297,7 +301,7 @@ impl CompactionStep {
     }
 }
 
-fn dropped_range(
+fn dropped_run_for_frame(
     header: &FrameHeader,
     location: FrameLocation,
     volume: &VolumeReader,
@@ -311,7 +315,7 @@ fn dropped_range(
     DroppedRun::from_checkpoint(&frame).map_err(|reason| CompactionError::Checkpoint(shard, seq, reason))
 }
 
-/// Prefetches frame locations in seq order, so that each index row is read once.
+/// Prefetches frame locations in seq order, so that each index entry is read once.
 struct LocationCache<'a> {
     index: &'a Index,
     prefetched: HashMap<ShardId, VecDeque<(Seq, FrameLocation)>>,

@@ -114,10 +114,10 @@ pub enum FrameError {
     /// Payload CRC mismatch: the bytes are corrupt.
     #[error("the frame is corrupt: its payload checksum (CRC) does not match")]
     PayloadCrc,
-    /// Written by a newer version of Meridian.
+    /// The frame has an unknown version, so a newer release of Meridian wrote it.
     #[error("frame version {0} is not supported by this release: upgrade the node")]
     Version(u8),
-    /// Written by a newer version of Meridian.
+    /// The frame has an unknown kind, so a newer release of Meridian wrote it.
     #[error("frame kind {0} is not supported by this release: upgrade the node")]
     Kind(u8),
     /// The payload length exceeds [`FRAME_PAYLOAD_BYTES_MAX`].
@@ -214,8 +214,8 @@ impl FrameHeader {
         if payload_len as usize > FRAME_PAYLOAD_BYTES_MAX {
             return Err(FrameError::TooLong(payload_len));
         }
-        let mut chain = [0u8; 16];
-        chain.copy_from_slice(&header_bytes[64..80]);
+        let mut chain_hash_bytes = [0u8; 16];
+        chain_hash_bytes.copy_from_slice(&header_bytes[64..80]);
         Ok(Self {
             kind,
             origin: Origin::from_u32(u32_at(header_bytes, 4)),
@@ -230,21 +230,21 @@ impl FrameHeader {
             events: u32_at(header_bytes, 20),
             payload_len,
             payload_crc: u32_at(header_bytes, 60),
-            chain_hash: ChainHash(chain),
+            chain_hash: ChainHash(chain_hash_bytes),
         })
     }
 
-    /// Returns whether this header's chain hash follows from `prev`. Always true for a checkpoint, which carries the
-    /// hash of the last frame it replaces and so cannot be checked.
-    pub fn follows(&self, prev: ChainHash) -> bool {
-        self.kind == FrameKind::Checkpoint || self.chain_hash_after(prev) == self.chain_hash
+    /// Returns whether this header's chain hash follows from `prev_chain_hash`. Always true for a checkpoint, which
+    /// carries the hash of the last frame it replaces and so cannot be checked.
+    pub fn follows(&self, prev_chain_hash: ChainHash) -> bool {
+        self.kind == FrameKind::Checkpoint || self.chain_hash_after(prev_chain_hash) == self.chain_hash
     }
 
-    fn chain_hash_after(&self, prev: ChainHash) -> ChainHash {
-        let mut hash = Xxh3::new();
-        hash.update(&prev.0);
-        hash.update(&self.chain_hash_input());
-        ChainHash(hash.digest128().to_le_bytes())
+    fn chain_hash_after(&self, prev_chain_hash: ChainHash) -> ChainHash {
+        let mut hasher = Xxh3::new();
+        hasher.update(&prev_chain_hash.0);
+        hasher.update(&self.chain_hash_input());
+        ChainHash(hasher.digest128().to_le_bytes())
     }
 
     /// Encodes header bytes 0..64, which the chain hash covers.
@@ -276,17 +276,17 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// Builds the frame that continues the chain `prev`. The `payload_len`, `payload_crc` and `chain` in `fields` are
-    /// recomputed.
+    /// Builds the frame that follows `prev_chain_hash`. The `payload_len`, `payload_crc` and `chain_hash` in
+    /// `header_fields` are recomputed.
     ///
     /// # Panics
     /// If the payload exceeds [`FRAME_PAYLOAD_BYTES_MAX`]. The gateway rejects such batches earlier.
-    pub fn build(fields: FrameHeader, prev: ChainHash, payload: Bytes) -> Self {
+    pub fn build(header_fields: FrameHeader, prev_chain_hash: ChainHash, payload: Bytes) -> Self {
         assert!(payload.len() <= FRAME_PAYLOAD_BYTES_MAX, "a payload of {} bytes", payload.len());
-        let mut header = fields;
+        let mut header = header_fields;
         header.payload_len = payload.len() as u32;
         header.payload_crc = crc32c::crc32c(&payload);
-        header.chain_hash = header.chain_hash_after(prev);
+        header.chain_hash = header.chain_hash_after(prev_chain_hash);
         Self { header, payload }
     }
 
@@ -310,9 +310,9 @@ impl Frame {
         Ok(Self { header, payload })
     }
 
-    /// Returns whether this frame directly follows the frame whose chain hash is `prev`.
-    pub fn follows(&self, prev: ChainHash) -> bool {
-        self.header.follows(prev)
+    /// Returns whether this frame directly follows the frame whose chain hash is `prev_chain_hash`.
+    pub fn follows(&self, prev_chain_hash: ChainHash) -> bool {
+        self.header.follows(prev_chain_hash)
     }
 
     /// The length of header and payload.

@@ -42,11 +42,11 @@ const BLOCK_CRC_POSITION: usize = BLOCK_BYTES - 4;
 /// Name prefixes of the files in a formatted directory, including preallocated and reserve files.
 const NODE_FILE_PREFIXES: [&str; 3] = ["volume", "stock-", "reserve-"];
 
-/// Random seed for the CRCs of a volume's write rounds, so that user data cannot be mistaken for a round header.
+/// A random seed for the CRCs of a volume's writes, so that user data cannot be mistaken for the header of a write.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Secret(pub(crate) [u8; 16]);
+pub struct VolumeSecret(pub(crate) [u8; 16]);
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for VolumeSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(..)")
     }
@@ -59,7 +59,7 @@ pub struct DiskIdentity {
     pub node: NodeId,
     /// The disk's UUID, regenerated each time the directory is formatted.
     pub disk: DiskUuid,
-    pub secret: Secret,
+    pub secret: VolumeSecret,
 }
 
 /// An error from formatting a data directory or loading its identity.
@@ -131,7 +131,7 @@ impl DiskIdentity {
             cluster,
             node,
             disk: DiskUuid(uuid::Builder::from_random_bytes(rng.random()).into_uuid()),
-            secret: Secret(rng.random()),
+            secret: VolumeSecret(rng.random()),
         };
         identity.store(disk)?;
         Ok(identity)
@@ -148,7 +148,7 @@ impl DiskIdentity {
         uuid: DiskUuid,
         secret: [u8; 16],
     ) -> Result<Self, IdentityError> {
-        let identity = Self { cluster, node, disk: uuid, secret: Secret(secret) };
+        let identity = Self { cluster, node, disk: uuid, secret: VolumeSecret(secret) };
         identity.store(disk)?;
         Ok(identity)
     }
@@ -205,7 +205,7 @@ impl DiskIdentity {
             cluster: ClusterUuid(Uuid::from_bytes(bytes_at(block, 16))),
             node: NodeId(u32::from_le_bytes(bytes_at(block, 12))),
             disk: DiskUuid(Uuid::from_bytes(bytes_at(block, 32))),
-            secret: Secret(bytes_at(block, 48)),
+            secret: VolumeSecret(bytes_at(block, 48)),
         })
     }
 
@@ -276,14 +276,14 @@ fn recovery_advice(name: &str) -> &'static str {
     }
 }
 
-/// Finds a file that shows the directory belonged to a node. Leftovers of an interrupted format do not count, since
-/// that format never succeeded.
+/// Returns the name of a file that shows that a node has used this directory. Temporary files of an interrupted format
+/// do not count.
 fn find_node_file(disk: &dyn Disk) -> Result<Option<String>, IdentityError> {
-    let names = disk.list().map_err(io_error("list", "the directory"))?;
+    let file_names = disk.list().map_err(io_error("list", "the directory"))?;
     let is_node_file = |name: &String| {
         NODE_FILE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && !name.ends_with(".part")
     };
-    Ok(names.into_iter().find(is_node_file))
+    Ok(file_names.into_iter().find(is_node_file))
 }
 
 fn new_block(magic: &[u8; 8]) -> [u8; BLOCK_BYTES] {
@@ -340,8 +340,8 @@ fn read_file(disk: &dyn Disk, name: &'static str) -> Result<Option<Vec<u8>>, Ide
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(io_error("open", name)(error)),
     };
-    let len = file.len().map_err(io_error("read", name))?.min(2 * BLOCK_BYTES as u64);
-    let mut bytes = vec![0; len as usize];
+    let read_len = file.len().map_err(io_error("read", name))?.min(2 * BLOCK_BYTES as u64);
+    let mut bytes = vec![0; read_len as usize];
     file.read_at(&mut bytes, 0).map_err(io_error("read", name))?;
     Ok(Some(bytes))
 }
@@ -450,9 +450,9 @@ mod tests {
         block[8..12].copy_from_slice(&(DISK_FORMAT + 1).to_le_bytes());
         write_crc(&mut block);
         disk.open(META_FILE).unwrap().write_at(&block.repeat(2), 0).unwrap();
-        let ops_before = disk.ops();
+        let ops_before = disk.op_count();
         assert!(matches!(DiskIdentity::read(&disk), Err(IdentityError::NewerFormat(2))));
-        assert_eq!(disk.ops(), ops_before);
+        assert_eq!(disk.op_count(), ops_before);
     }
 
     #[test]
@@ -464,7 +464,7 @@ mod tests {
                 for _ in 0..2 {
                     last_boot = DiskIdentity::increment_boot(&disk).unwrap();
                 }
-                disk.crash_at(disk.ops() + ops_until_crash + 1);
+                disk.crash_at(disk.op_count() + ops_until_crash + 1);
                 while let Ok(boot) = DiskIdentity::increment_boot(&disk) {
                     last_boot = boot;
                 }

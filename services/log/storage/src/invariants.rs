@@ -5,14 +5,14 @@
 
 use meridian_types::mutant::{self, Mutant};
 
-/// Each log's end must be rewritten before a file is released. Otherwise truncated frames would reappear once their
-/// truncation record is gone.
+/// The end of each shard's log must be recorded again before a volume file is released. Otherwise truncated frames
+/// would reappear once the file with their truncation record is gone.
 pub(crate) fn must_rewrite_log_ends() -> bool {
     !mutant::is(Mutant::TruncationForgotten)
 }
 
-/// A frame must be retained while any state row that it wrote is current, because a new replica has no other source for
-/// the row.
+/// A frame must be retained while any key-value state that it wrote (such as a consumer group's position) is current,
+/// because a new replica can get that state only from the frame.
 pub(crate) fn must_retain_frame(has_live_rows: bool) -> bool {
     has_live_rows && !mutant::is(Mutant::RowsForgotten)
 }

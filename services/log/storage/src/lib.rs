@@ -30,12 +30,12 @@ pub use disk::{Disk, DiskFile, PowerLoss, ReadOnlyDisk, RealDisk, SimDisk};
 pub use frame::{
     ChainHash, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameError, FrameHeader, FrameKind,
 };
-pub use identity::{DISK_FORMAT, DiskIdentity, IdentityError, Secret};
+pub use identity::{DISK_FORMAT, DiskIdentity, IdentityError, VolumeSecret};
 pub use index::{
     AppliedMark, FrameEffects, Index, IndexError, IndexedFrame, LaneState, ProducerBatch, ProducerState,
 };
 pub use location::FrameLocation;
-pub use priority::lower_priority;
+pub use priority::lower_thread_priority;
 pub use record::{Entry, Promise};
 pub use seq_ranges::SeqRanges;
 pub use state_row::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS, StateRow};

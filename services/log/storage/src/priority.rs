@@ -6,7 +6,7 @@ use rustix::process::setpriority_process;
 pub(crate) const BACKGROUND_NICE: i32 = 10;
 
 /// Permanently lowers the calling thread's priority. On failure the thread keeps normal priority.
-pub fn lower_priority() {
+pub fn lower_thread_priority() {
     // On Linux, priorities are per thread.
     let _ = setpriority_process(None, BACKGROUND_NICE);
 }

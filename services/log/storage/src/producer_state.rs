@@ -40,12 +40,13 @@ impl ProducerState {
         if epoch > self.epoch {
             *self = Self::new(epoch);
         }
-        let index = self.batches.partition_point(|stored_batch| stored_batch.seq < batch.seq);
-        let is_duplicate = self.batches.get(index).is_some_and(|stored_batch| stored_batch.seq == batch.seq);
+        let insert_index = self.batches.partition_point(|stored_batch| stored_batch.seq < batch.seq);
+        let is_duplicate =
+            self.batches.get(insert_index).is_some_and(|stored_batch| stored_batch.seq == batch.seq);
         if epoch < self.epoch || is_duplicate {
             return;
         }
-        self.batches.insert(index, batch);
+        self.batches.insert(insert_index, batch);
         if self.batches.len() > MAX_RECENT_BATCHES {
             self.batches.remove(0);
         }
@@ -70,14 +71,15 @@ mod tests {
     #[test]
     fn retains_latest_batches_of_highest_epoch() {
         let mut state = ProducerState::new(ProducerEpoch(1));
-        let seqs = |state: &ProducerState| state.batches.iter().map(|batch| batch.seq.0).collect::<Vec<_>>();
+        let batch_seqs =
+            |state: &ProducerState| state.batches.iter().map(|batch| batch.seq.0).collect::<Vec<_>>();
         for seq in [1, 2, 3, 2, 6, 4, 5, 7, 1] {
             state.add(ProducerEpoch(1), batch(seq));
         }
-        assert_eq!(seqs(&state), [3, 4, 5, 6, 7]);
+        assert_eq!(batch_seqs(&state), [3, 4, 5, 6, 7]);
         state.add(ProducerEpoch(0), batch(8));
-        assert_eq!(seqs(&state), [3, 4, 5, 6, 7], "an epoch that was passed");
+        assert_eq!(batch_seqs(&state), [3, 4, 5, 6, 7], "an epoch that was passed");
         state.add(ProducerEpoch(2), batch(9));
-        assert_eq!((state.epoch, seqs(&state)), (ProducerEpoch(2), vec![9]));
+        assert_eq!((state.epoch, batch_seqs(&state)), (ProducerEpoch(2), vec![9]));
     }
 }

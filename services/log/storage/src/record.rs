@@ -52,14 +52,14 @@ pub const MOVED_RECORD_KIND: u8 = 0x83;
 pub const GAP_RECORD_KIND: u8 = 0x84;
 /// Kind byte of a record that marks, or unmarks, the end of a shard's log as possibly lost to damage.
 pub const DOUBT_RECORD_KIND: u8 = 0x85;
-/// Kind byte of an applied mark.
+/// Kind byte of a record that stores a shard's last applied seq.
 pub const APPLIED_RECORD_KIND: u8 = 0x86;
 
 /// A node's promise to accept nothing from a lower leader epoch of a shard (see docs/internals/replication.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Promise {
     pub shard: ShardId,
-    /// The epoch in which the replica was fenced.
+    /// The promised epoch. The replica rejects all lower epochs.
     pub epoch: LeaderEpoch,
     /// Boot number of the process that made the promise.
     pub boot: Boot,
@@ -119,7 +119,7 @@ impl Entry {
 
 /// A node-local metadata record, as stored in the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Record {
+pub enum VolumeRecord {
     /// See [`Promise`].
     Promise(Promise),
     /// See [`Entry::Truncation`].
@@ -158,9 +158,9 @@ pub enum RecordError {
     Unknown { kind: u8, version: u8 },
 }
 
-impl Record {
+impl VolumeRecord {
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
-        let (kind, shard, first_field, second_field) = match *self {
+        let (kind, shard, epoch_or_seq, boot_number) = match *self {
             Self::Promise(promise) => {
                 (PROMISE_RECORD_KIND, promise.shard, u64::from(promise.epoch.0), promise.boot.0)
             }
@@ -174,8 +174,8 @@ impl Record {
         out[1] = RECORD_VERSION;
         out[2..4].copy_from_slice(&shard.no.0.to_le_bytes());
         out[4..8].copy_from_slice(&shard.origin.to_u32().to_le_bytes());
-        out[8..16].copy_from_slice(&first_field.to_le_bytes());
-        out[16..24].copy_from_slice(&second_field.to_le_bytes());
+        out[8..16].copy_from_slice(&epoch_or_seq.to_le_bytes());
+        out[16..24].copy_from_slice(&boot_number.to_le_bytes());
         let crc = crc32c::crc32c(&out[..28]);
         out[28..].copy_from_slice(&crc.to_le_bytes());
         out
@@ -203,7 +203,7 @@ impl Record {
             ])),
             no: ShardNo(u16::from_le_bytes([record_bytes[2], record_bytes[3]])),
         };
-        let first_field = u64::from_le_bytes([
+        let epoch_or_seq = u64::from_le_bytes([
             record_bytes[8],
             record_bytes[9],
             record_bytes[10],
@@ -213,7 +213,7 @@ impl Record {
             record_bytes[14],
             record_bytes[15],
         ]);
-        let second_field = u64::from_le_bytes([
+        let boot_number = u64::from_le_bytes([
             record_bytes[16],
             record_bytes[17],
             record_bytes[18],
@@ -229,15 +229,15 @@ impl Record {
         }
         match record_bytes[0] {
             PROMISE_RECORD_KIND => {
-                let epoch = LeaderEpoch(u32::try_from(first_field).map_err(|_| unknown_error)?);
-                Ok(Self::Promise(Promise { shard, epoch, boot: Boot(second_field) }))
+                let epoch = LeaderEpoch(u32::try_from(epoch_or_seq).map_err(|_| unknown_error)?);
+                Ok(Self::Promise(Promise { shard, epoch, boot: Boot(boot_number) }))
             }
-            TRUNCATION_RECORD_KIND => Ok(Self::Truncation { shard, from: Seq(first_field) }),
-            MOVED_RECORD_KIND => Ok(Self::Moved { shard, seq: Seq(first_field) }),
+            TRUNCATION_RECORD_KIND => Ok(Self::Truncation { shard, from: Seq(epoch_or_seq) }),
+            MOVED_RECORD_KIND => Ok(Self::Moved { shard, seq: Seq(epoch_or_seq) }),
             DOUBT_RECORD_KIND => {
-                Ok(Self::Doubt { shard, from: (first_field > 0).then_some(Seq(first_field)) })
+                Ok(Self::Doubt { shard, from: (epoch_or_seq > 0).then_some(Seq(epoch_or_seq)) })
             }
-            APPLIED_RECORD_KIND => Ok(Self::Applied { shard, through: Seq(first_field) }),
+            APPLIED_RECORD_KIND => Ok(Self::Applied { shard, through: Seq(epoch_or_seq) }),
             _ => Err(unknown_error),
         }
     }

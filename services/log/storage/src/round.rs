@@ -23,8 +23,8 @@
 //! mistaken for a round. The stored offset makes a copy of a round invalid anywhere else.
 
 use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
-use crate::identity::Secret;
-use crate::record::{Entry, Record};
+use crate::identity::VolumeSecret;
+use crate::record::{Entry, VolumeRecord};
 
 pub const ROUND_HEADER_BYTES: usize = 64;
 /// The only version of the write round format that this build reads and writes.
@@ -41,7 +41,7 @@ pub struct CrcSeed(u32);
 
 impl CrcSeed {
     /// Derives the seed from the volume's secret and the file's generation.
-    pub fn new(secret: &Secret, generation: u64) -> Self {
+    pub fn new(secret: &VolumeSecret, generation: u64) -> Self {
         Self(crc32c::crc32c_append(crc32c::crc32c(&secret.0), &generation.to_le_bytes()))
     }
 
@@ -56,7 +56,7 @@ impl CrcSeed {
 pub struct RoundHeader {
     /// The generation of the containing file, which distinguishes reuses of a recycled file.
     pub generation: u64,
-    pub number: u64,
+    pub round_number: u64,
     /// Byte offset of the round in its file.
     pub byte_offset: u64,
     /// Total size of the entries in bytes, without padding.
@@ -74,7 +74,9 @@ pub enum RoundError {
     #[error("no valid write header at this position")]
     NotARound,
     /// Written by a newer version of Meridian.
-    #[error("the data on disk has write format version {0}, which this release does not support: upgrade the node")]
+    #[error(
+        "the data on disk has write format version {0}, which this release does not support: upgrade the node"
+    )]
     Version(u16),
 }
 
@@ -89,7 +91,7 @@ impl RoundHeader {
         out[..4].copy_from_slice(ROUND_MAGIC);
         out[4..6].copy_from_slice(&ROUND_VERSION.to_le_bytes());
         out[8..16].copy_from_slice(&self.generation.to_le_bytes());
-        out[16..24].copy_from_slice(&self.number.to_le_bytes());
+        out[16..24].copy_from_slice(&self.round_number.to_le_bytes());
         out[24..32].copy_from_slice(&self.byte_offset.to_le_bytes());
         out[32..36].copy_from_slice(&self.body_len.to_le_bytes());
         out[36..40].copy_from_slice(&self.entry_count.to_le_bytes());
@@ -105,13 +107,13 @@ impl RoundHeader {
     /// Fails if no such round starts here, or if it is from a newer version.
     pub fn decode(
         bytes: &[u8],
-        secret: &Secret,
+        secret: &VolumeSecret,
         generation: u64,
         byte_offset: u64,
     ) -> Result<Self, RoundError> {
         // Data from a recycled file's earlier generation counts as free space, whichever version wrote it.
-        let same_generation = bytes.get(8..16).is_some_and(|bytes| *bytes == generation.to_le_bytes());
-        if same_generation {
+        let is_same_generation = bytes.get(8..16).is_some_and(|bytes| *bytes == generation.to_le_bytes());
+        if is_same_generation {
             Self::decode_any_generation(bytes, secret, byte_offset)
         } else {
             Err(RoundError::NotARound)
@@ -124,7 +126,7 @@ impl RoundHeader {
     /// Fails if no round starts here, or if it is from a newer version.
     pub fn decode_any_generation(
         bytes: &[u8],
-        secret: &Secret,
+        secret: &VolumeSecret,
         byte_offset: u64,
     ) -> Result<Self, RoundError> {
         let Some(header_bytes) = bytes.first_chunk::<ROUND_HEADER_BYTES>() else {
@@ -135,7 +137,7 @@ impl RoundHeader {
         }
         let header = Self {
             generation: u64_at(header_bytes, 8),
-            number: u64_at(header_bytes, 16),
+            round_number: u64_at(header_bytes, 16),
             byte_offset: u64_at(header_bytes, 24),
             body_len: u32_at(header_bytes, 32),
             entry_count: u32_at(header_bytes, 36),
@@ -202,17 +204,22 @@ impl RoundBuilder {
 
     /// Appends an entry and returns its offset in the round. For a moved frame, returns the offset of the frame itself.
     pub fn push(&mut self, entry: &Entry) -> u64 {
-        // Strip any padding left by an earlier `seal`, as after an empty round or a write that hit a full disk.
+        // Strip any padding left by an earlier `seal`. That happens after an empty write round, or after a write that
+        // failed on a full disk.
         self.buf.set_len(ROUND_HEADER_BYTES + self.body_len);
         let record = match entry {
             Entry::Frame(_) => None,
-            Entry::Promise(promise) => Some(Record::Promise(*promise)),
-            Entry::Truncation { shard, from } => Some(Record::Truncation { shard: *shard, from: *from }),
-            Entry::Moved(frame) => {
-                Some(Record::Moved { shard: frame.header.shard_id(), seq: frame.header.seq })
+            Entry::Promise(promise) => Some(VolumeRecord::Promise(*promise)),
+            Entry::Truncation { shard, from } => {
+                Some(VolumeRecord::Truncation { shard: *shard, from: *from })
             }
-            Entry::Doubt { shard, from } => Some(Record::Doubt { shard: *shard, from: *from }),
-            Entry::Applied { shard, through } => Some(Record::Applied { shard: *shard, through: *through }),
+            Entry::Moved(frame) => {
+                Some(VolumeRecord::Moved { shard: frame.header.shard_id(), seq: frame.header.seq })
+            }
+            Entry::Doubt { shard, from } => Some(VolumeRecord::Doubt { shard: *shard, from: *from }),
+            Entry::Applied { shard, through } => {
+                Some(VolumeRecord::Applied { shard: *shard, through: *through })
+            }
         };
         let mut byte_offset = self.buf.len() as u64;
         if let Some(record) = record {
@@ -233,10 +240,11 @@ impl RoundBuilder {
         byte_offset
     }
 
-    /// Whether the space must be zeroed first, because a torn write over old entries could pass the round's CRC.
+    /// Whether the disk space must be zeroed before this round is written, because a torn write over old entries could
+    /// otherwise pass the round's CRC.
     ///
-    /// Records and frame headers end with their own CRC, so any two of equal length contribute equally to the round's
-    /// CRC. It therefore cannot tell a sector without payload from an older one.
+    /// Records and frame headers end with their own CRC, so any two of equal length affect the round's CRC in the same
+    /// way. The round's CRC therefore cannot detect a stale sector that holds only records and headers.
     pub fn needs_zeroed_space(&self) -> bool {
         self.has_sector_without_payload
             || self.payload_end.next_multiple_of(SECTOR_BYTES) < ROUND_HEADER_BYTES + self.body_len
@@ -259,16 +267,22 @@ impl RoundBuilder {
 
     /// Writes the header and padding, and returns whole blocks in aligned memory. May be called again with another
     /// offset and number.
-    pub fn seal(&mut self, secret: &Secret, generation: u64, number: u64, byte_offset: u64) -> &[u8] {
-        let end = ROUND_HEADER_BYTES + self.body_len;
+    pub fn seal(
+        &mut self,
+        secret: &VolumeSecret,
+        generation: u64,
+        round_number: u64,
+        byte_offset: u64,
+    ) -> &[u8] {
+        let body_end = ROUND_HEADER_BYTES + self.body_len;
         let seed = CrcSeed::new(secret, generation);
         let header = RoundHeader {
             generation,
-            number,
+            round_number,
             byte_offset,
             body_len: self.body_len as u32,
             entry_count: self.entry_count,
-            body_crc: seed.crc(&self.buf.bytes()[ROUND_HEADER_BYTES..end]),
+            body_crc: seed.crc(&self.buf.bytes()[ROUND_HEADER_BYTES..body_end]),
         };
         self.buf.pad_to_block();
         self.buf.bytes_mut()[..ROUND_HEADER_BYTES].copy_from_slice(&header.encode(seed));

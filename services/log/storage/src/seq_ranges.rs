@@ -17,9 +17,9 @@ impl SeqRanges {
             return;
         }
         // Merge all overlapping or adjacent ranges into the new one.
-        let successor = |seq: Seq| Seq(seq.0.saturating_add(1));
-        while let Some((&start, &end)) = self.0.range(..=successor(last_seq)).next_back()
-            && successor(end) >= first_seq
+        let next_seq_after = |seq: Seq| Seq(seq.0.saturating_add(1));
+        while let Some((&start, &end)) = self.0.range(..=next_seq_after(last_seq)).next_back()
+            && next_seq_after(end) >= first_seq
         {
             self.0.remove(&start);
             (first_seq, last_seq) = (first_seq.min(start), last_seq.max(end));
@@ -95,10 +95,10 @@ mod tests {
                     ranges.remove(Seq(first)..=Seq(last));
                     model.retain(|seq| !(first..=last).contains(seq));
                 }
-                let listed: Vec<u64> = ranges.iter().flat_map(|r| r.start().0..=r.end().0).collect();
-                prop_assert!(listed.iter().eq(model.iter()), "{listed:?}");
-                let all: Vec<_> = ranges.iter().collect();
-                prop_assert!(all.windows(2).all(|pair| pair[0].end().0 + 1 < pair[1].start().0), "{all:?}");
+                let listed_seqs: Vec<u64> = ranges.iter().flat_map(|r| r.start().0..=r.end().0).collect();
+                prop_assert!(listed_seqs.iter().eq(model.iter()), "{listed_seqs:?}");
+                let all_ranges: Vec<_> = ranges.iter().collect();
+                prop_assert!(all_ranges.windows(2).all(|pair| pair[0].end().0 + 1 < pair[1].start().0), "{all_ranges:?}");
                 prop_assert_eq!(ranges.count(), model.len() as u64);
                 prop_assert_eq!(ranges.first().map(|seq| seq.0), model.first().copied());
                 for seq in 0..50 {

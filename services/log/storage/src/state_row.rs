@@ -28,10 +28,10 @@ pub struct StateRow {
 }
 
 impl StateRow {
-    /// Returns a marker that purges all rows last written at or before `through`, which must never decrease. Rewrite
-    /// the rows to retain first.
+    /// Returns a special row that deletes all state rows last written at or before the seq `through`. `through` must
+    /// never decrease, and rows that should survive must be rewritten first.
     ///
-    /// The marker itself stays live, so a replica that skipped a dropped tombstone still derives the same rows.
+    /// The marker itself is retained, so a replica that missed a compacted tombstone still ends up with the same rows.
     pub fn purge_marker(through: Seq) -> Self {
         Self { key: Bytes::from_static(PURGE_KEY), value: Bytes::copy_from_slice(&through.0.to_le_bytes()) }
     }
@@ -71,12 +71,12 @@ impl StateRow {
         if remaining_bytes.try_get_u8().ok()? != PAYLOAD_VERSION {
             return None;
         }
-        let count = remaining_bytes.try_get_u16_le().ok()?;
+        let row_count = remaining_bytes.try_get_u16_le().ok()?;
         let take_bytes = |len: usize, remaining_bytes: &mut Bytes| {
             (len <= remaining_bytes.len()).then(|| remaining_bytes.split_to(len))
         };
-        let mut rows = Vec::with_capacity(usize::from(count).min(remaining_bytes.len() / 6));
-        for _ in 0..count {
+        let mut rows = Vec::with_capacity(usize::from(row_count).min(remaining_bytes.len() / 6));
+        for _ in 0..row_count {
             let len = usize::from(remaining_bytes.try_get_u16_le().ok()?);
             let key = take_bytes(len, &mut remaining_bytes)?;
             let len = usize::try_from(remaining_bytes.try_get_u32_le().ok()?).ok()?;
@@ -120,8 +120,8 @@ mod tests {
         }
         let overlong_payload = [&payload[..], &[0]].concat();
         assert_eq!(StateRow::decode_all(&overlong_payload.into()), None);
-        let newer_version = [&[2], &payload[1..]].concat();
-        assert_eq!(StateRow::decode_all(&newer_version.into()), None);
+        let newer_version_payload = [&[2], &payload[1..]].concat();
+        assert_eq!(StateRow::decode_all(&newer_version_payload.into()), None);
     }
 
     proptest! {

@@ -27,7 +27,7 @@ impl Default for ConsoleSection {
 
 impl ConsoleSection {
     /// Returns the name of the first invalid `[console]` setting, and the reason.
-    pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
+    pub(super) fn find_invalid_setting(&self) -> Option<(&'static str, String)> {
         let Self { environment, colour, hosts } = self;
         if environment.chars().count() > MAX_ENVIRONMENT_CHARS || environment.chars().any(char::is_control) {
             return Some((
@@ -35,8 +35,8 @@ impl ConsoleSection {
                 format!("must be a single line of at most {MAX_ENVIRONMENT_CHARS} characters"),
             ));
         }
-        let digits = colour.strip_prefix('#').filter(|digits| digits.len() == 6);
-        if !digits.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit())) {
+        let hex_digits = colour.strip_prefix('#').filter(|hex_digits| hex_digits.len() == 6);
+        if !hex_digits.is_some_and(|hex_digits| hex_digits.bytes().all(|byte| byte.is_ascii_hexdigit())) {
             return Some(("colour", format!("invalid colour {colour:?}: expected #rrggbb, such as #b3261e")));
         }
         let is_host_name = |host: &String| {

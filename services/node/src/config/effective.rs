@@ -84,19 +84,22 @@ mod tests {
     #[test]
     fn includes_defaults_and_round_trips() {
         let config = node_config(1, Path::new("x"));
-        let text = config.effective_toml().unwrap();
+        let rendered_toml = config.effective_toml().unwrap();
         for line in ["publish_bytes_in_flight = \"64MiB\"", "dead_after = \"1s\"", "[runtime]"] {
-            assert!(text.contains(line), "{line} in:\n{text}");
+            assert!(rendered_toml.contains(line), "{line} in:\n{rendered_toml}");
         }
-        assert_eq!(NodeConfig::parse(&config.file, &text).unwrap(), config);
+        assert_eq!(NodeConfig::parse(&config.file, &rendered_toml).unwrap(), config);
     }
 
     #[test]
     fn redacts_secrets() {
         let mut config = node_config(1, Path::new("x"));
         config.telemetry.headers.insert("x-api-key".to_owned(), Secret("do not tell".to_owned()));
-        let text = config.effective_toml().unwrap();
-        assert!(text.contains("x-api-key = \"(hidden)\"") && !text.contains("do not tell"), "{text}");
+        let rendered_toml = config.effective_toml().unwrap();
+        assert!(
+            rendered_toml.contains("x-api-key = \"(hidden)\"") && !rendered_toml.contains("do not tell"),
+            "{rendered_toml}"
+        );
         assert!(config.to_toml().unwrap().contains("do not tell"), "a file that is written says it all");
     }
 }

@@ -25,7 +25,7 @@ impl FromStr for HostPort {
     type Err = HostPortError;
 
     fn from_str(text: &str) -> Result<Self, HostPortError> {
-        let parse = || {
+        let try_parse = || {
             let (host, port) = text.rsplit_once(':')?;
             let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
             let host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
@@ -33,10 +33,10 @@ impl FromStr for HostPort {
                 None => host.to_owned(),
             };
             let is_host_char = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
-            let is_host = !host.is_empty() && host.chars().all(is_host_char);
-            (is_host && host.contains(':') == text.starts_with('[')).then_some(Self { host, port })
+            let is_valid_host = !host.is_empty() && host.chars().all(is_host_char);
+            (is_valid_host && host.contains(':') == text.starts_with('[')).then_some(Self { host, port })
         };
-        parse().ok_or_else(|| HostPortError(text.to_owned()))
+        try_parse().ok_or_else(|| HostPortError(text.to_owned()))
     }
 }
 

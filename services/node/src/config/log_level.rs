@@ -51,7 +51,7 @@ pub fn unknown_targets(level: &str) -> Vec<&str> {
         is_directive.then_some(target)
     });
     // `tracing` matches targets by prefix, so a partial crate name is valid.
-    let is_known = |target: &str| {
+    let is_known_name = |target: &str| {
         let crate_name = target.split("::").next().unwrap_or_default();
         let mut known_names = CRATE_LOG_TARGETS.iter().chain(&SINGLE_WORD_LOG_TARGETS);
         if target.contains("::") {
@@ -60,7 +60,7 @@ pub fn unknown_targets(level: &str) -> Vec<&str> {
             known_names.any(|name| name.starts_with(crate_name))
         }
     };
-    targets.filter(|target| !is_known(target)).collect()
+    targets.filter(|target| !is_known_name(target)).collect()
 }
 
 /// A comma-separated list of the known log targets, for messages.
@@ -74,16 +74,16 @@ pub fn known_targets() -> String {
 /// # Errors
 /// A message that names the invalid part and the accepted values.
 pub fn check_level(level: &str) -> Result<(), String> {
-    let is_known = |word: &str| {
+    let is_known_name = |word: &str| {
         let is_level = LOG_LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
         is_level
             || word.parse::<u8>().is_ok_and(|level| level <= 5)
             || SINGLE_WORD_LOG_TARGETS.contains(&word)
     };
-    let is_word = |directive: &str| !directive.is_empty() && !directive.contains(['=', '[', ':', '_']);
+    let is_bare_word = |directive: &str| !directive.is_empty() && !directive.contains(['=', '[', ':', '_']);
     let mut directives = level.split(',').map(str::trim);
-    let unknown_level = directives.find(|directive| is_word(directive) && !is_known(directive));
-    let error_message = |value: &str, detail: &str| {
+    let unknown_level = directives.find(|directive| is_bare_word(directive) && !is_known_name(directive));
+    let format_error = |value: &str, detail: &str| {
         let levels = LOG_LEVELS.join(", ");
         format!(
             "{value:?} is not a log level{detail}; expected one of {levels}, or directives such as \
@@ -91,8 +91,8 @@ pub fn check_level(level: &str) -> Result<(), String> {
         )
     };
     match (unknown_level, EnvFilter::try_new(level)) {
-        (Some(word), _) => Err(error_message(word, "")),
-        (None, Err(error)) => Err(error_message(level, &format!(" ({error})"))),
+        (Some(word), _) => Err(format_error(word, "")),
+        (None, Err(error)) => Err(format_error(level, &format!(" ({error})"))),
         (None, Ok(_)) => Ok(()),
     }
 }
@@ -104,11 +104,11 @@ const FORMER_GATEWAY_CRATES: [&str; 6] = ["admin", "groups", "metering", "reads"
 pub fn expand_gateway_target(level: &str) -> String {
     let level_suffixes =
         level.split(',').filter_map(|directive| directive.trim().strip_prefix("meridian_gateway"));
-    let inherited = level_suffixes
+    let inherited_directives = level_suffixes
         .filter(|suffix| suffix.is_empty() || suffix.starts_with('='))
         .flat_map(|suffix| FORMER_GATEWAY_CRATES.map(|name| format!("meridian_{name}{suffix},")));
     // The last directive for a target wins.
-    inherited.collect::<String>() + level
+    inherited_directives.collect::<String>() + level
 }
 
 #[cfg(test)]
@@ -149,17 +149,19 @@ mod tests {
 
     #[test]
     fn log_targets_include_every_node_crate() {
-        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let manifest = |dir: &str| -> toml::Table {
-            std::fs::read_to_string(root.join(dir).join("Cargo.toml")).unwrap().parse().unwrap()
+        let workspace_root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let read_manifest = |dir: &str| -> toml::Table {
+            std::fs::read_to_string(workspace_root.join(dir).join("Cargo.toml")).unwrap().parse().unwrap()
         };
-        let workspace = manifest(".");
+        let workspace_manifest = read_manifest(".");
         let (mut unvisited_crates, mut visited_crates) =
             (vec!["meridian-node".to_owned()], std::collections::BTreeSet::new());
         while let Some(name) = unvisited_crates.pop() {
             assert!(CRATE_LOG_TARGETS.contains(&name.replace('-', "_").as_str()), "add {name} to CRATES");
-            let package = manifest(workspace["workspace"]["dependencies"][&name]["path"].as_str().unwrap());
-            let dependencies = package.get("dependencies").and_then(toml::Value::as_table);
+            let package_manifest = read_manifest(
+                workspace_manifest["workspace"]["dependencies"][&name]["path"].as_str().unwrap(),
+            );
+            let dependencies = package_manifest.get("dependencies").and_then(toml::Value::as_table);
             for dependency in dependencies.into_iter().flat_map(toml::Table::keys) {
                 if dependency.starts_with("meridian-") && visited_crates.insert(dependency.clone()) {
                     unvisited_crates.push(dependency.clone());

@@ -17,8 +17,8 @@ use super::{ByteSize, NodeConfig};
 const BASE_MEMORY_BYTES: u64 = 192 << 20;
 /// Memory for the shard placement Raft group: two memtables, its log cache, threads and channels.
 const PLACEMENT_MEMORY_BYTES: u64 = 48 << 20;
-/// Memory per other node in the region, excluding outbound replication. Covers the flow-control windows of its inbound
-/// connections and of the connection that reads from it, plus two copies of its concurrent lane reads from this node.
+/// Memory per other node in the region, excluding outbound replication. Covers the flow-control windows of the
+/// connections to and from that node, plus two copies of the data that it is reading from this node.
 const REGION_PEER_MEMORY_BYTES: u64 = 2 * PEER_READ_BUDGET_BYTES + (24 << 20);
 /// Memory per subscription on another node of the region that watches this node's lanes.
 const LANE_WATCH_MEMORY_BYTES: u64 = 32 << 10;
@@ -31,19 +31,19 @@ const TLS_OVERHEAD_BYTES: u64 = 160 << 10;
 /// Memory per request: its headers, a small decoded message, a frame waiting for capacity, and the unread response that
 /// HTTP/2 buffers.
 const REQUEST_MEMORY_BYTES: u64 = 768 << 10;
-/// Memory per subscription, excluding its request: its cursor, the lane state of the widest stream in three regions,
-/// and the lanes reported by other nodes.
+/// Memory per subscription, excluding its request. Covers its cursor, the state of each lane of a maximum-size stream
+/// in three regions, and the lanes reported by other nodes.
 const SUBSCRIPTION_MEMORY_BYTES: u64 = 768 << 10;
-/// Memory per inter-region link, in addition to `link_credit_bytes`: the rest of the outbound connection's flow-control
-/// window, plus the inbound connection's.
+/// Memory per inter-region link, in addition to `link_credit_bytes`: 8 MiB of flow-control window for each of the
+/// outbound and the inbound connection.
 const LINK_MEMORY_BYTES: u64 = (8 + 8) << 20;
 /// Memory for reading volume files for inter-region links: the cached file parts and an equal number of buffers.
 const LINK_READ_MEMORY_BYTES: u64 = 24 << 20;
 /// Memory for serving each node in another region: two concurrent reads (a contiguous range or the largest frame) and
 /// the send buffer.
 const REMOTE_NODE_MEMORY_BYTES: u64 = (2 * 16 + 4) << 20;
-/// Memory per additional connection of a link, beyond its share of `link_credit_bytes`: the outbound and inbound
-/// flow-control windows, plus one frame that overshoots the share.
+/// Memory per additional connection of an inter-region link, beyond its share of `link_credit_bytes`: the outbound and
+/// inbound flow-control windows, plus one maximum-size frame.
 const EXTRA_CONNECTION_MEMORY_BYTES: u64 = (8 + 8 + 16) << 20;
 /// Memory for repairing one chunk of damaged frames: the received frames, one more maximum-size message, and the write
 /// buffer.
@@ -77,17 +77,18 @@ impl NodeConfig {
     /// - frames fetched to repair damaged ones;
     /// - with tracing enabled, batches and spans queued for the collector.
     pub fn memory_bound(&self) -> ByteSize {
-        let remote_nodes = self.cluster.nodes.iter().filter(|node| node.region != self.node.region).count();
-        self.memory_bound_with(self.region_peer_count(), remote_nodes)
+        let remote_node_count =
+            self.cluster.nodes.iter().filter(|node| node.region != self.node.region).count();
+        self.memory_bound_with(self.region_peer_count(), remote_node_count)
     }
 
     /// Like [`Self::memory_bound`], for the given numbers of other nodes in this region and in other regions.
-    pub fn memory_bound_with(&self, region_peers: usize, remote_nodes: usize) -> ByteSize {
+    pub fn memory_bound_with(&self, region_peer_count: usize, remote_node_count: usize) -> ByteSize {
         let limits = &self.limits;
         let shard_count: u64 = self.cluster.regions.iter().map(|region| u64::from(region.shards)).sum();
         let link_count = self.cluster.regions.len().saturating_sub(1) as u64;
-        let extra_connections = (remote_nodes as u64).saturating_sub(link_count);
-        let region_peers = region_peers as u64;
+        let extra_connections = (remote_node_count as u64).saturating_sub(link_count);
+        let region_peer_count = region_peer_count as u64;
         let bytes_per_connection = match self.tls.effective_client_mode() {
             Some(_) => CONNECTION_MEMORY_BYTES + TLS_OVERHEAD_BYTES,
             None => CONNECTION_MEMORY_BYTES,
@@ -95,8 +96,11 @@ impl NodeConfig {
         let component_bytes = [
             BASE_MEMORY_BYTES,
             PLACEMENT_MEMORY_BYTES,
-            region_peers.saturating_mul(limits.replication_bytes.0.saturating_add(REGION_PEER_MEMORY_BYTES)),
-            region_peers.saturating_mul(limits.subscribers as u64).saturating_mul(LANE_WATCH_MEMORY_BYTES),
+            region_peer_count
+                .saturating_mul(limits.replication_bytes.0.saturating_add(REGION_PEER_MEMORY_BYTES)),
+            region_peer_count
+                .saturating_mul(limits.subscribers as u64)
+                .saturating_mul(LANE_WATCH_MEMORY_BYTES),
             limits.index_memory_bytes.0,
             limits.tail_bytes.0,
             shard_count.saturating_mul(SHARD_MEMORY_BYTES),
@@ -123,7 +127,7 @@ impl NodeConfig {
             extra_connections
                 .saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_MEMORY_BYTES)),
             LINK_READ_MEMORY_BYTES,
-            (remote_nodes as u64).saturating_mul(REMOTE_NODE_MEMORY_BYTES),
+            (remote_node_count as u64).saturating_mul(REMOTE_NODE_MEMORY_BYTES),
             self.storage.max_round_bytes.0.saturating_mul(2),
             REPAIR_MEMORY_BYTES,
             if self.telemetry.traces { TRACING_MEMORY_BYTES } else { 0 },
@@ -159,14 +163,14 @@ mod tests {
             bound_increase(&|c| c.limits.connection_window_bytes.0 += 1),
             1024 + MAX_REJECTED_CONNECTIONS as u64
         );
-        let connections = (config.limits.connections + MAX_REJECTED_CONNECTIONS) as u64;
+        let connection_count = (config.limits.connections + MAX_REJECTED_CONNECTIONS) as u64;
         assert_eq!(
             bound_increase(&|c| c.tls.client_cert = Some("x".into())),
-            connections * TLS_OVERHEAD_BYTES
+            connection_count * TLS_OVERHEAD_BYTES
         );
-        let kafka = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 9092)));
+        let kafka_address = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 9092)));
         assert_eq!(
-            bound_increase(&|c| c.listen.kafka = kafka),
+            bound_increase(&|c| c.listen.kafka = kafka_address),
             config.limits.publish_bytes_in_flight.0 + KAFKA_GROUP_MEMORY_BYTES
         );
         assert_eq!(bound_increase(&|c| c.limits.requests += 1), REQUEST_MEMORY_BYTES);

@@ -154,7 +154,7 @@ fn default_allow_founding() -> bool {
     true
 }
 
-/// The default is long enough for a founder to receive three announcements from an existing cluster.
+/// Returns 3 seconds, which is long enough for a founder to receive three announcements from an existing cluster.
 fn default_founding_delay() -> Span {
     Span::millis(3000)
 }
@@ -401,19 +401,19 @@ impl RaftSection {
     /// The lowest usable `election_min` for this round-trip time, given that a Raft candidate waits for two consecutive
     /// round trips.
     pub fn min_election_timeout(round_trip: Duration) -> Span {
-        Span::whole_millis(round_trip * 5 / 2)
+        Span::truncated_to_millis(round_trip * 5 / 2)
     }
 
     /// Raises the election timeouts if they are too short for `round_trip`.
     #[must_use]
     pub fn adjusted_for_rtt(self, round_trip: Duration) -> Self {
-        let min_timeout = Self::min_election_timeout(round_trip);
-        if self.election_min >= min_timeout {
+        let min_election_timeout = Self::min_election_timeout(round_trip);
+        if self.election_min >= min_election_timeout {
             return self;
         }
         Self {
-            election_min: min_timeout,
-            election_max: self.election_max.max(Span::whole_millis(min_timeout.get() * 2)),
+            election_min: min_election_timeout,
+            election_max: self.election_max.max(Span::truncated_to_millis(min_election_timeout.get() * 2)),
             ..self
         }
     }
@@ -514,24 +514,24 @@ impl NodeConfig {
     /// # Errors
     /// [`ConfigError`] names the file, the key and the fix.
     pub fn load(file: &Path) -> Result<Self, ConfigError> {
-        let text = meridian_files::read_text(file)
+        let toml_text = meridian_files::read_text(file)
             .map_err(|source| ConfigError::Read { file: file.to_owned(), source })?;
-        Self::parse(file, &text)
+        Self::parse(file, &toml_text)
     }
 
-    /// Parses and validates `text`. `file` is used in error messages and to resolve relative paths.
+    /// Parses and validates `toml_text`. `file` is used in error messages and to resolve relative paths.
     ///
     /// # Errors
     /// See [`NodeConfig::load`].
-    pub fn parse(file: &Path, text: &str) -> Result<Self, ConfigError> {
-        let mut config: Self = toml::from_str(text)
+    pub fn parse(file: &Path, toml_text: &str) -> Result<Self, ConfigError> {
+        let mut config: Self = toml::from_str(toml_text)
             .map_err(|source| ConfigError::Parse { file: file.to_owned(), source: Box::new(source) })?;
         file.clone_into(&mut config.file);
-        let table: toml::Table = text.parse().unwrap_or_default();
-        config.apply_default_ports(&table);
-        config.apply_default_auth(&table);
-        // Raise the election timeouts, because files written by release 0.1.0 may simulate latencies that are too long
-        // for them.
+        let raw_toml: toml::Table = toml_text.parse().unwrap_or_default();
+        config.apply_default_ports(&raw_toml);
+        config.apply_default_auth(&raw_toml);
+        // Raise the election timeouts, because they may be too short for the simulated latencies in a file written by
+        // release 0.1.0.
         config.raft = config.raft.adjusted_for_rtt(config.wan.max_round_trip());
         config.check()?;
         Ok(config)
@@ -540,19 +540,20 @@ impl NodeConfig {
     /// Defaults each port that `[listen]` omits to the port of the node's advertised loopback address. Non-loopback
     /// addresses are ignored, because they may be proxies. A single-node cluster keeps the default ports, for
     /// compatibility.
-    fn apply_default_ports(&mut self, table: &toml::Table) {
+    fn apply_default_ports(&mut self, raw_toml: &toml::Table) {
         if self.cluster.nodes.len() < 2 {
             return;
         }
-        let is_configured = |key: &str| table.get("listen").is_some_and(|listen| listen.get(key).is_some());
+        let is_configured =
+            |key: &str| raw_toml.get("listen").is_some_and(|listen| listen.get(key).is_some());
         let (peer, client) = self.advertised_addresses();
         let listeners = [("peer", peer, &mut self.listen.peer), ("client", client, &mut self.listen.client)];
         for (key, address, listener) in listeners {
-            let is_local =
+            let is_loopback =
                 meridian_wire::endpoint_host(&address).is_ok_and(|host| validate::host_is_loopback(&host));
             let port: Option<u16> =
                 address.trim_end_matches('/').rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-            if let Some(port) = port.filter(|_| is_local && !is_configured(key)) {
+            if let Some(port) = port.filter(|_| is_loopback && !is_configured(key)) {
                 listener.set_port(port);
             }
         }
@@ -560,8 +561,8 @@ impl NodeConfig {
 
     /// Defaults `auth.required` to true if a listener other than the admin listener has a non-loopback address. Files
     /// that set `insecure_non_loopback` are exempt, because they may predate authentication.
-    fn apply_default_auth(&mut self, table: &toml::Table) {
-        let is_configured = table.get("auth").is_some_and(|auth| auth.get("required").is_some());
+    fn apply_default_auth(&mut self, raw_toml: &toml::Table) {
+        let is_configured = raw_toml.get("auth").is_some_and(|auth| auth.get("required").is_some());
         let is_exposed = |(name, address): (&str, SocketAddr)| name != "admin" && !address.ip().is_loopback();
         let is_exposed = self.listen.named_addresses().into_iter().any(is_exposed);
         if !is_configured && is_exposed && !self.listen.insecure_non_loopback {
@@ -593,8 +594,8 @@ impl NodeConfig {
     pub fn region(&self) -> &RegionEntry {
         // `check` guarantees that the node's region is listed. An unchecked configuration falls back to the first
         // region.
-        let entry = self.cluster.regions.iter().find(|r| r.name == self.node.region);
-        entry.unwrap_or(&self.cluster.regions[0])
+        let local_region = self.cluster.regions.iter().find(|r| r.name == self.node.region);
+        local_region.unwrap_or(&self.cluster.regions[0])
     }
 
     /// Whether this node is one of the nodes that bootstrap the cluster.
@@ -607,8 +608,8 @@ impl NodeConfig {
         match self.cluster.nodes.iter().find(|n| n.id == self.node.id) {
             Some(entry) => (entry.peer.clone(), entry.client.clone()),
             None => {
-                let or_empty = |address: &Option<String>| address.clone().unwrap_or_default();
-                (or_empty(&self.node.advertise_peer), or_empty(&self.node.advertise_client))
+                let address_or_empty = |address: &Option<String>| address.clone().unwrap_or_default();
+                (address_or_empty(&self.node.advertise_peer), address_or_empty(&self.node.advertise_client))
             }
         }
     }

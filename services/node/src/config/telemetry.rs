@@ -82,7 +82,7 @@ impl TelemetrySection {
     }
 
     /// Returns the name of the first invalid `[telemetry]` setting, and the reason.
-    pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
+    pub(super) fn find_invalid_setting(&self) -> Option<(&'static str, String)> {
         if let Err(reason) = self.collector_url() {
             return Some(("endpoint", reason));
         }
@@ -111,19 +111,19 @@ impl TelemetrySection {
                 "must not contain credentials or a query string; put secrets in telemetry.headers".to_owned()
             );
         }
-        let error_message = |problem: &str| {
+        let format_error = |problem: &str| {
             format!("{url:?} {problem}; expected http://host:port, or https://host:port for TLS")
         };
-        let uri: Uri = url.parse().map_err(|_| error_message("is not a valid URL"))?;
+        let uri: Uri = url.parse().map_err(|_| format_error("is not a valid URL"))?;
         if !matches!(uri.scheme_str(), Some("http" | "https")) {
-            return Err(error_message("does not start with http:// or https://"));
+            return Err(format_error("does not start with http:// or https://"));
         }
         match (self.protocol, uri.path()) {
             (OtlpProtocol::Http, "" | "/") => format!("{}{TRACES_URL_PATH}", url.trim_end_matches('/'))
                 .parse()
-                .map_err(|_| error_message("is not a valid URL")),
+                .map_err(|_| format_error("is not a valid URL")),
             (OtlpProtocol::Http, _) | (OtlpProtocol::Grpc, "" | "/") => Ok(uri),
-            (OtlpProtocol::Grpc, _) => Err(error_message("has a path, which gRPC does not use")),
+            (OtlpProtocol::Grpc, _) => Err(format_error("has a path, which gRPC does not use")),
         }
     }
 
@@ -134,34 +134,34 @@ impl TelemetrySection {
         read_env_var: impl Fn(&str) -> Option<String>,
     ) -> (Self, Vec<String>) {
         let mut warnings = Vec::new();
-        let non_empty_var = |name: &str| {
+        let read_non_empty_var = |name: &str| {
             read_env_var(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
         };
         // A trace-specific variable takes precedence over the generic one.
-        let otlp_var = |suffix: &str| {
-            let names =
+        let read_otlp_var = |suffix: &str| {
+            let variable_names =
                 [format!("OTEL_EXPORTER_OTLP_TRACES_{suffix}"), format!("OTEL_EXPORTER_OTLP_{suffix}")];
-            names.into_iter().find_map(|name| non_empty_var(&name).map(|value| (name, value)))
+            variable_names.into_iter().find_map(|name| read_non_empty_var(&name).map(|value| (name, value)))
         };
-        match non_empty_var("OTEL_TRACES_EXPORTER").as_deref() {
+        match read_non_empty_var("OTEL_TRACES_EXPORTER").as_deref() {
             None => {}
             Some("otlp") => self.traces = true,
             Some("none") => self.traces = false,
             Some(other) => warnings.push(format!("OTEL_TRACES_EXPORTER={other}: expected otlp or none")),
         }
-        if non_empty_var("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        if read_non_empty_var("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             self.traces = false;
         }
-        match otlp_var("PROTOCOL") {
+        match read_otlp_var("PROTOCOL") {
             None => {}
             Some((_, value)) if value == "grpc" => self.protocol = OtlpProtocol::Grpc,
             Some((_, value)) if value == "http/protobuf" => self.protocol = OtlpProtocol::Http,
             Some((name, value)) => warnings.push(format!("{name}={value}: expected grpc or http/protobuf")),
         }
-        if let Some((name, value)) = otlp_var("ENDPOINT") {
-            let is_generic = name == "OTEL_EXPORTER_OTLP_ENDPOINT";
+        if let Some((name, value)) = read_otlp_var("ENDPOINT") {
+            let is_generic_variable = name == "OTEL_EXPORTER_OTLP_ENDPOINT";
             let url = match self.protocol {
-                OtlpProtocol::Http if is_generic => {
+                OtlpProtocol::Http if is_generic_variable => {
                     format!("{}{TRACES_URL_PATH}", value.trim_end_matches('/'))
                 }
                 _ => value,
@@ -177,13 +177,13 @@ impl TelemetrySection {
                 }
             }
         }
-        if let Some((name, value)) = otlp_var("TIMEOUT") {
+        if let Some((name, value)) = read_otlp_var("TIMEOUT") {
             match value.parse() {
                 Ok(millis @ 1..) => self.timeout = Span::millis(millis),
                 _ => warnings.push(format!("{name}={value}: expected a positive number of milliseconds")),
             }
         }
-        if let Some((_, value)) = otlp_var("CERTIFICATE") {
+        if let Some((_, value)) = read_otlp_var("CERTIFICATE") {
             self.ca = Some(value.into());
         }
         (self, warnings)
@@ -210,16 +210,19 @@ mod tests {
     fn tracing_is_off_by_default() {
         let (tracing_off, tracing_on) =
             (TelemetrySection::default(), TelemetrySection { traces: true, ..Default::default() });
-        let is_on =
+        let is_tracing_on =
             |section: &TelemetrySection, variables| with_env_overrides(section.clone(), variables).0.traces;
-        assert!(!is_on(&tracing_off, &[]) && is_on(&tracing_on, &[]));
+        assert!(!is_tracing_on(&tracing_off, &[]) && is_tracing_on(&tracing_on, &[]));
         assert!(
-            !is_on(&tracing_off, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:1")]),
+            !is_tracing_on(&tracing_off, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:1")]),
             "it may be meant for others"
         );
-        assert!(is_on(&tracing_off, &[("OTEL_TRACES_EXPORTER", "otlp")]));
-        assert!(!is_on(&tracing_on, &[("OTEL_TRACES_EXPORTER", "none")]));
-        assert!(!is_on(&tracing_on, &[("OTEL_TRACES_EXPORTER", "otlp"), ("OTEL_SDK_DISABLED", "True")]));
+        assert!(is_tracing_on(&tracing_off, &[("OTEL_TRACES_EXPORTER", "otlp")]));
+        assert!(!is_tracing_on(&tracing_on, &[("OTEL_TRACES_EXPORTER", "none")]));
+        assert!(!is_tracing_on(
+            &tracing_on,
+            &[("OTEL_TRACES_EXPORTER", "otlp"), ("OTEL_SDK_DISABLED", "True")]
+        ));
     }
 
     #[test]
@@ -297,16 +300,16 @@ mod tests {
         for invalid_url in
             ["", "c:4317", "ftp://c", "http://me:secret@c:1", "http://c:1/?key=secret", "http://c:1/path"]
         {
-            let (key, reason) = with_endpoint(invalid_url).find_invalid().expect(invalid_url);
+            let (key, reason) = with_endpoint(invalid_url).find_invalid_setting().expect(invalid_url);
             assert!(key == "endpoint" && !reason.contains("secret\""), "{invalid_url}: {reason}");
         }
         let headers = |name: &str, value: &str| TelemetrySection {
             headers: BTreeMap::from([(name.to_owned(), Secret(value.to_owned()))]),
             ..Default::default()
         };
-        assert!(headers("x-key", "Bearer abc").find_invalid().is_none());
+        assert!(headers("x-key", "Bearer abc").find_invalid_setting().is_none());
         for (name, value) in [("two words", "x"), ("x", "line\nline")] {
-            assert_eq!(headers(name, value).find_invalid().map(|(key, _)| key), Some("headers"));
+            assert_eq!(headers(name, value).find_invalid_setting().map(|(key, _)| key), Some("headers"));
         }
         assert!(!format!("{:?}", headers("x-key", "abc")).contains("abc"));
     }

@@ -76,9 +76,12 @@ fn round_trips_through_toml() {
     config.storage.file_bytes = ByteSize::mib(32);
     config.storage.when_full = WhenFull::DropOldest;
     config.log = LogSection { level: "debug".into(), format: LogFormat::Json };
-    let text = config.to_toml().unwrap();
-    assert_eq!(parse(&text).unwrap(), config, "{text}");
-    assert!(!text.contains("[tls]") && !text.contains("[raft]"), "defaults are left out:\n{text}");
+    let serialised_toml = config.to_toml().unwrap();
+    assert_eq!(parse(&serialised_toml).unwrap(), config, "{serialised_toml}");
+    assert!(
+        !serialised_toml.contains("[tls]") && !serialised_toml.contains("[raft]"),
+        "defaults are left out:\n{serialised_toml}"
+    );
 }
 
 #[test]
@@ -142,21 +145,25 @@ const CLIENT_TLS_SETTINGS: &str = "client_cert = \"s.crt\"\nclient_key = \"s.key
 
 #[test]
 fn listener_with_certificate_requires_tls_by_default() {
-    let tls = |text: &str| parse(&format!("{VALID_CONFIG}\n[tls]\n{text}")).unwrap().tls;
-    let section = tls(&format!("{PEER_TLS_SETTINGS}\n{CLIENT_TLS_SETTINGS}"));
+    let parse_tls_section = |text: &str| parse(&format!("{VALID_CONFIG}\n[tls]\n{text}")).unwrap().tls;
+    let tls_section = parse_tls_section(&format!("{PEER_TLS_SETTINGS}\n{CLIENT_TLS_SETTINGS}"));
     assert_eq!(
-        (section.effective_peer_mode(), section.effective_client_mode()),
+        (tls_section.effective_peer_mode(), tls_section.effective_client_mode()),
         (Some(PeerMode::Require), Some(ClientMode::Require))
     );
-    assert!(section.requires_tls("peer") && section.requires_tls("client") && !section.requires_tls("admin"));
-    let section = tls(&format!(
+    assert!(
+        tls_section.requires_tls("peer")
+            && tls_section.requires_tls("client")
+            && !tls_section.requires_tls("admin")
+    );
+    let tls_section = parse_tls_section(&format!(
         "{PEER_TLS_SETTINGS}\npeer_mode = \"prefer\"\n{CLIENT_TLS_SETTINGS}\nclient_mode = \"allow\""
     ));
     assert_eq!(
-        (section.effective_peer_mode(), section.effective_client_mode()),
+        (tls_section.effective_peer_mode(), tls_section.effective_client_mode()),
         (Some(PeerMode::Prefer), Some(ClientMode::Allow))
     );
-    assert!(!section.requires_tls("peer") && !section.requires_tls("client"));
+    assert!(!tls_section.requires_tls("peer") && !tls_section.requires_tls("client"));
     assert_eq!(
         (TlsSection::default().effective_peer_mode(), TlsSection::default().effective_client_mode()),
         (None, None)
@@ -271,9 +278,9 @@ fn joining_node_must_advertise_addresses() {
     assert_eq!(config.advertised_addresses(), addresses);
     assert_eq!(config.region_peer_count(), 1, "the founder of its region");
     assert_eq!(parse(&config.to_toml().unwrap()).unwrap(), config);
-    let founder = parse(VALID_CONFIG).unwrap();
-    assert!(founder.is_founder());
-    assert_eq!(founder.advertised_addresses().0, "http://127.0.0.1:7502");
+    let founder_config = parse(VALID_CONFIG).unwrap();
+    assert!(founder_config.is_founder());
+    assert_eq!(founder_config.advertised_addresses().0, "http://127.0.0.1:7502");
     // A joining node need not list a founder of every region.
     let one_region_toml =
         joining_node_config(ADVERTISE_SETTINGS).replace("id = 1\nregion = \"us\"", "id = 1\nregion = \"eu\"");
@@ -298,8 +305,9 @@ fn joining_node_must_advertise_addresses() {
         let message = parse(&joining_node_config(extra_toml)).unwrap_err().to_string();
         assert!(message.contains(&format!("{key}: ")) && message.contains(expected), "{message}");
     }
-    let founder = error_after_replace("[node]\nid = 2", &format!("[node]\nid = 2\n{ADVERTISE_SETTINGS}"));
-    assert!(founder.contains("node.advertise_peer: node 2 is a founder"), "{founder}");
+    let founder_config =
+        error_after_replace("[node]\nid = 2", &format!("[node]\nid = 2\n{ADVERTISE_SETTINGS}"));
+    assert!(founder_config.contains("node.advertise_peer: node 2 is a founder"), "{founder_config}");
     let modified_toml =
         joining_node_config(ADVERTISE_SETTINGS).replacen("region = \"eu\"", "region = \"ap\"", 1);
     let message = parse(&modified_toml).unwrap_err().to_string();
@@ -308,15 +316,15 @@ fn joining_node_must_advertise_addresses() {
 
 /// `VALID_CONFIG` with `extra_nodes` more nodes in `region`, numbered from 3.
 fn config_with_nodes(region: &str, extra_nodes: u16) -> String {
-    let entry = |id: u16| {
+    let format_node_entry = |id: u16| {
         let (peer, client) = (8000 + id, 9000 + id);
         format!(
             "[[cluster.nodes]]\nid = {id}\nregion = \"{region}\"\npeer = \"http://127.0.0.1:{peer}\"\nclient = \
              \"http://127.0.0.1:{client}\"\n\n"
         )
     };
-    let entries: String = (3..3 + extra_nodes).map(entry).collect();
-    VALID_CONFIG.replace("[listen]", &format!("{entries}[listen]"))
+    let node_entries: String = (3..3 + extra_nodes).map(format_node_entry).collect();
+    VALID_CONFIG.replace("[listen]", &format!("{node_entries}[listen]"))
 }
 
 #[test]
@@ -352,13 +360,13 @@ fn parses_placement_section_with_defaults() {
                 grace = \"5m\"\nreplication = 3";
     assert_eq!(parse(&format!("{VALID_CONFIG}\n[placement]\n{text}")).unwrap(), default_config);
     assert!(!default_config.to_toml().unwrap().contains("[placement]"), "defaults are left out");
-    let five_replicas =
+    let five_replica_config =
         parse(&format!("{VALID_CONFIG}\n[placement]\nreplication = 5\ngrace = \"1h\"")).unwrap();
     assert_eq!(
-        (five_replicas.placement.replication, five_replicas.placement.grace),
+        (five_replica_config.placement.replication, five_replica_config.placement.grace),
         (5, Span::millis(3_600_000))
     );
-    assert_eq!(parse(&five_replicas.to_toml().unwrap()).unwrap(), five_replicas);
+    assert_eq!(parse(&five_replica_config.to_toml().unwrap()).unwrap(), five_replica_config);
 }
 
 #[test]
@@ -376,21 +384,21 @@ fn rejects_duplicate_and_insecure_listeners() {
 #[test]
 fn listen_ports_default_to_advertised_ports() {
     let (toml_without_listen, _) = VALID_CONFIG.split_once("[listen]").unwrap();
-    let ports = |text: &str| {
+    let listen_ports_of = |text: &str| {
         let listeners = parse(text).unwrap().listen.named_addresses().into_iter();
         listeners.map(|(_, address)| address.port()).collect::<Vec<_>>()
     };
-    assert_eq!(ports(toml_without_listen), [7402, 7502, 7601]);
+    assert_eq!(listen_ports_of(toml_without_listen), [7402, 7502, 7601]);
     assert_eq!(
-        ports(&format!("{toml_without_listen}[listen]\nclient = \"127.0.0.1:9000\"")),
+        listen_ports_of(&format!("{toml_without_listen}[listen]\nclient = \"127.0.0.1:9000\"")),
         [9000, 7502, 7601]
     );
     // A non-loopback address does not set the listen port, because it may be a proxy.
     let modified_toml = toml_without_listen.replace("http://127.0.0.1:7402", "http://eu.example:443");
-    assert_eq!(ports(&modified_toml), [7401, 7502, 7601]);
+    assert_eq!(listen_ports_of(&modified_toml), [7401, 7502, 7601]);
     let joining_node_toml = toml_without_listen.replace("id = 2\nregion = \"eu\"\n\n[cluster]", "id = 3\nregion = \"eu\"\n\
         advertise_peer = \"http://localhost:7503\"\nadvertise_client = \"http://localhost:7403/\"\n\n[cluster]");
-    assert_eq!(ports(&joining_node_toml), [7403, 7503, 7601]);
+    assert_eq!(listen_ports_of(&joining_node_toml), [7403, 7503, 7601]);
 }
 
 #[test]
@@ -477,18 +485,21 @@ fn rejects_out_of_range_values() {
 
 #[test]
 fn election_timeouts_scale_with_simulated_latency() {
-    let timeouts = |wan: &str| {
+    let election_timeouts_for = |wan: &str| {
         let raft = parse(&format!("{VALID_CONFIG}\n[wan]\nus-eu = \"{wan}\"")).unwrap().raft;
         (raft.election_min, raft.election_max)
     };
-    assert_eq!(timeouts("1s"), (Span::millis(2500), Span::millis(5000)));
-    assert_eq!(timeouts("400ms"), (RaftSection::default().election_min, RaftSection::default().election_max));
+    assert_eq!(election_timeouts_for("1s"), (Span::millis(2500), Span::millis(5000)));
+    assert_eq!(
+        election_timeouts_for("400ms"),
+        (RaftSection::default().election_min, RaftSection::default().election_max)
+    );
 }
 
 #[test]
 fn simulated_wan_requires_loopback_peers() {
-    let wan = "[wan]\nus-eu = \"80ms\"";
-    let config = parse(&format!("{VALID_CONFIG}\n{wan}")).unwrap();
+    let wan_toml = "[wan]\nus-eu = \"80ms\"";
+    let config = parse(&format!("{VALID_CONFIG}\n{wan_toml}")).unwrap();
     assert_eq!(
         config.wan.round_trip(&config.cluster.regions[1].name, &config.cluster.regions[0].name).as_millis(),
         80
@@ -496,7 +507,7 @@ fn simulated_wan_requires_loopback_peers() {
     assert!(error_with("[wan]\nus-mars = \"80ms\"").contains("wan.us-mars: "));
     let remote_config = VALID_CONFIG.replace("http://127.0.0.1:7501", "http://10.0.0.1:7501");
     parse(&remote_config).expect("a remote peer is valid without simulated latency");
-    let message = parse(&format!("{remote_config}\n{wan}")).unwrap_err().to_string();
+    let message = parse(&format!("{remote_config}\n{wan_toml}")).unwrap_err().to_string();
     assert!(message.contains("wan: ") && message.contains("10.0.0.1:7501"), "{message}");
 }
 

@@ -123,7 +123,7 @@ impl TlsSection {
     }
 
     /// Returns the name of the first invalid or conflicting `[tls]` setting, and the reason.
-    pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
+    pub(super) fn find_invalid_setting(&self) -> Option<(&'static str, String)> {
         let cert_key_pairs = [
             (("client_cert", &self.client_cert), ("client_key", &self.client_key)),
             (("peer_cert", &self.peer_cert), ("peer_key", &self.peer_key)),
@@ -146,7 +146,7 @@ impl TlsSection {
                 _ => {}
             }
         }
-        let dependencies = [
+        let setting_dependencies = [
             ("client_ca", self.client_ca.is_some(), "client_cert", self.client_cert.is_some()),
             ("client_crl", self.client_crl.is_some(), "client_ca", self.client_ca.is_some()),
             ("client_mode", self.client_mode.is_some(), "client_cert", self.client_cert.is_some()),
@@ -154,7 +154,7 @@ impl TlsSection {
             ("peer_crl", self.peer_crl.is_some(), "peer_ca", self.peer_ca.is_some()),
             ("peer_mode", self.peer_mode.is_some(), "peer_cert", self.peer_cert.is_some()),
         ];
-        for (setting, is_set, required_setting, has_required) in dependencies {
+        for (setting, is_set, required_setting, has_required) in setting_dependencies {
             if is_set && !has_required {
                 return Some((
                     setting,

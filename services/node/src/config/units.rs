@@ -80,7 +80,7 @@ impl Span {
     }
 
     /// Truncates `duration` to whole milliseconds.
-    pub fn whole_millis(duration: Duration) -> Self {
+    pub fn truncated_to_millis(duration: Duration) -> Self {
         Self::millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     }
 
@@ -105,17 +105,20 @@ impl FromStr for Span {
         let error = || UnitError::Duration(text.to_owned());
         let (count, unit) = split_unit(text).ok_or_else(error)?;
         let (_, factor) = DURATION_UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(error)?;
-        count.checked_mul(*factor).map(|micros| Self(Duration::from_micros(micros))).ok_or_else(error)
+        count
+            .checked_mul(*factor)
+            .map(|total_micros| Self(Duration::from_micros(total_micros)))
+            .ok_or_else(error)
     }
 }
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let micros = u64::try_from(self.0.as_micros()).unwrap_or(u64::MAX);
+        let total_micros = u64::try_from(self.0.as_micros()).unwrap_or(u64::MAX);
         // Never print minutes or hours, so that `90s` is printed as it was written.
         for (name, factor) in &DURATION_UNITS[2..] {
-            if micros.is_multiple_of(*factor) {
-                return write!(f, "{}{name}", micros / factor);
+            if total_micros.is_multiple_of(*factor) {
+                return write!(f, "{}{name}", total_micros / factor);
             }
         }
         Ok(())
@@ -167,9 +170,10 @@ mod tests {
 
     #[test]
     fn parses_and_formats_durations() {
-        for (text, micros) in [("80ms", 80_000), ("150us", 150), ("2s", 2_000_000), ("90s", 90_000_000)] {
-            assert_eq!(text.parse(), Ok(Span(Duration::from_micros(micros))));
-            assert_eq!(Span(Duration::from_micros(micros)).to_string(), text);
+        for (text, total_micros) in [("80ms", 80_000), ("150us", 150), ("2s", 2_000_000), ("90s", 90_000_000)]
+        {
+            assert_eq!(text.parse(), Ok(Span(Duration::from_micros(total_micros))));
+            assert_eq!(Span(Duration::from_micros(total_micros)).to_string(), text);
         }
         assert_eq!("2m".parse::<Span>().map(Span::get), Ok(Duration::from_secs(120)));
         assert_eq!("1h".parse::<Span>().map(Span::get), Ok(Duration::from_secs(3600)));

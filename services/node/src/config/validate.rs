@@ -9,7 +9,7 @@ use meridian_wire::endpoint_host;
 
 use super::{ConfigError, NodeConfig, Span};
 
-/// The largest batch and its headers must fit in one disk write and one volume file.
+/// Minimum size of a volume file, which must fit the largest batch and its headers in one write.
 const MIN_VOLUME_FILE_BYTES: u64 = 16 << 20;
 const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_WRITE_ROUND_BYTES: u64 = 64 << 10;
@@ -18,7 +18,7 @@ const MIN_IN_FLIGHT_BYTES: u64 = 16 << 20;
 /// HTTP/2's default and maximum flow-control windows.
 const MIN_FLOW_WINDOW_BYTES: u64 = 64 << 10;
 const MAX_FLOW_WINDOW_BYTES: u64 = (1 << 31) - 1;
-/// Limited because every founder is a catalog voter, to which the catalog's leader must replicate.
+/// Maximum number of nodes that bootstrap a cluster. Each is a Raft voter to which the catalog's leader must replicate.
 pub const MAX_FOUNDERS: usize = 64;
 /// Maximum number of replicas per shard.
 const MAX_REPLICAS: u8 = 7;
@@ -51,19 +51,20 @@ impl NodeConfig {
 
     fn check_tls(&self) -> Result<(), ConfigError> {
         self.tls
-            .find_invalid()
+            .find_invalid_setting()
             .map_or(Ok(()), |(key, reason)| Err(self.setting_error(format!("tls.{key}"), reason)))
     }
 
     fn check_console(&self) -> Result<(), ConfigError> {
         self.console
-            .find_invalid()
+            .find_invalid_setting()
             .map_or(Ok(()), |(key, reason)| Err(self.setting_error(format!("console.{key}"), reason)))
     }
 
     fn check_telemetry(&self) -> Result<(), ConfigError> {
-        let invalid = self.telemetry.find_invalid();
-        invalid.map_or(Ok(()), |(key, reason)| Err(self.setting_error(format!("telemetry.{key}"), reason)))
+        let invalid_setting = self.telemetry.find_invalid_setting();
+        invalid_setting
+            .map_or(Ok(()), |(key, reason)| Err(self.setting_error(format!("telemetry.{key}"), reason)))
     }
 
     fn check_regions(&self) -> Result<(), ConfigError> {
@@ -73,25 +74,25 @@ impl NodeConfig {
         }
         let (mut ids, mut names) = (BTreeMap::new(), BTreeMap::new());
         for (i, region) in regions.iter().enumerate() {
-            let key = |field: &str| format!("cluster.regions[{i}].{field}");
+            let setting_path = |field: &str| format!("cluster.regions[{i}].{field}");
             if region.id.get() == 0 {
-                return Err(self.setting_error(key("id"), "region ids start at 1"));
+                return Err(self.setting_error(setting_path("id"), "region ids start at 1"));
             }
             if let Some(earlier_entry) = ids.insert(region.id, i) {
                 return Err(self.setting_error(
-                    key("id"),
+                    setting_path("id"),
                     format!("{} is already the id of cluster.regions[{earlier_entry}]", region.id),
                 ));
             }
             if let Some(earlier_entry) = names.insert(&region.name, i) {
                 return Err(self.setting_error(
-                    key("name"),
+                    setting_path("name"),
                     format!("{} is already the name of cluster.regions[{earlier_entry}]", region.name),
                 ));
             }
             if !(1..=SHARDS).contains(&region.shards) {
                 return Err(self.setting_error(
-                    key("shards"),
+                    setting_path("shards"),
                     format!("{} is out of range: expected 1 to {SHARDS}", region.shards),
                 ));
             }
@@ -106,11 +107,11 @@ impl NodeConfig {
                 "must list the founders, the nodes that bootstrap the cluster",
             ));
         }
-        let count = self.cluster.nodes.len();
-        if count > MAX_FOUNDERS {
+        let founder_count = self.cluster.nodes.len();
+        if founder_count > MAX_FOUNDERS {
             return Err(self.setting_error(
                 "cluster.nodes",
-                format!("{count} nodes are too many; the maximum is {MAX_FOUNDERS}"),
+                format!("{founder_count} nodes are too many; the maximum is {MAX_FOUNDERS}"),
             ));
         }
         let (mut ids, mut addresses) = (BTreeMap::new(), BTreeMap::new());
@@ -242,12 +243,12 @@ impl NodeConfig {
                 && !self.tls.requires_tls(name)
                 && !self.listen.insecure_non_loopback
             {
-                let prefix = if *name == "kafka" { "client" } else { *name };
+                let tls_setting_prefix = if *name == "kafka" { "client" } else { *name };
                 return Err(self.setting_error(
                     format!("listen.{name}"),
                     format!(
                         "{address} is reachable from other machines and accepts unencrypted connections. \
-                         Set tls.{prefix}_cert and tls.{prefix}_key, and disable any TLS mode that allows \
+                         Set tls.{tls_setting_prefix}_cert and tls.{tls_setting_prefix}_key, and disable any TLS mode that allows \
                          plaintext. Alternatively, listen on 127.0.0.1, or accept the risk with \
                          listen.insecure_non_loopback = true"
                     ),
@@ -278,7 +279,7 @@ impl NodeConfig {
 
     fn check_limits(&self) -> Result<(), ConfigError> {
         let (limits, storage) = (&self.limits, &self.storage);
-        let min = [
+        let minimum_sizes = [
             ("limits.publish_bytes_in_flight", limits.publish_bytes_in_flight.get(), MIN_IN_FLIGHT_BYTES),
             ("limits.delivery_bytes_in_flight", limits.delivery_bytes_in_flight.get(), MIN_IN_FLIGHT_BYTES),
             ("limits.connection_window_bytes", limits.connection_window_bytes.get(), MIN_FLOW_WINDOW_BYTES),
@@ -292,17 +293,20 @@ impl NodeConfig {
             ("storage.file_bytes", storage.file_bytes.get(), MIN_VOLUME_FILE_BYTES),
             ("storage.max_round_bytes", storage.max_round_bytes.get(), MIN_WRITE_ROUND_BYTES),
         ];
-        for (key, value, min) in min {
-            if value < min {
-                let (value, min) = (super::ByteSize(value), super::ByteSize(min));
-                return Err(self.setting_error(key, format!("{value} is too small; the minimum is {min}")));
+        for (key, value, minimum_sizes) in minimum_sizes {
+            if value < minimum_sizes {
+                let (value, minimum_sizes) = (super::ByteSize(value), super::ByteSize(minimum_sizes));
+                return Err(
+                    self.setting_error(key, format!("{value} is too small; the minimum is {minimum_sizes}"))
+                );
             }
         }
         if limits.subscribers == 0 {
             return Err(self.setting_error("limits.subscribers", "must be at least 1"));
         }
-        let counts = [("limits.connections", limits.connections), ("limits.requests", limits.requests)];
-        for (key, count) in counts {
+        let concurrency_limits =
+            [("limits.connections", limits.connections), ("limits.requests", limits.requests)];
+        for (key, count) in concurrency_limits {
             if !(1..=MAX_CONCURRENCY).contains(&count) {
                 return Err(self.setting_error(
                     key,
@@ -317,10 +321,10 @@ impl NodeConfig {
             ));
         }
         if storage.retention_check_every.get() < MIN_RETENTION_CHECK_INTERVAL {
-            let min = super::Span(MIN_RETENTION_CHECK_INTERVAL);
+            let minimum_sizes = super::Span(MIN_RETENTION_CHECK_INTERVAL);
             return Err(self.setting_error(
                 "storage.retention_check_every",
-                format!("is too short; the minimum is {min}"),
+                format!("is too short; the minimum is {minimum_sizes}"),
             ));
         }
         if limits.slow_reader.get().is_zero() {
@@ -354,7 +358,10 @@ impl NodeConfig {
         if placement.dead_after.get() < placement.heartbeat.get() * 2 {
             return Err(self.setting_error(
                 "placement.dead_after",
-                format!("{} is too short; the minimum is twice placement.heartbeat ({})", placement.dead_after, placement.heartbeat),
+                format!(
+                    "{} is too short; the minimum is twice placement.heartbeat ({})",
+                    placement.dead_after, placement.heartbeat
+                ),
             ));
         }
         if placement.grace < placement.dead_after {
@@ -388,7 +395,9 @@ impl NodeConfig {
         if election_min.get() < heartbeat.get() * 2 {
             return invalid(
                 "election_min",
-                format!("{election_min} is too short; the minimum is twice the heartbeat interval ({heartbeat})"),
+                format!(
+                    "{election_min} is too short; the minimum is twice the heartbeat interval ({heartbeat})"
+                ),
             );
         }
         if election_max <= election_min {

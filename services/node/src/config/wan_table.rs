@@ -77,17 +77,17 @@ impl WanTable {
     /// Resolves each `[wan]` key to a pair of regions. Region names may contain `-`, so the known names determine where
     /// a key is split.
     pub fn resolve(&self, regions: &[RegionName]) -> Result<RoundTrips, WanError> {
-        let mut table = RoundTrips::new();
+        let mut round_trips = RoundTrips::new();
         for (key, span) in &self.0 {
-            let mut pairs = key.match_indices('-').filter_map(|(hyphen_index, _)| {
+            let mut region_pairs = key.match_indices('-').filter_map(|(hyphen_index, _)| {
                 let find_region = |name: &str| regions.iter().find(|r| r.as_str() == name);
                 Some((find_region(&key[..hyphen_index])?, find_region(&key[hyphen_index + 1..])?))
             });
-            let Some((a, b)) = pairs.next() else {
+            let Some((a, b)) = region_pairs.next() else {
                 let regions = regions.iter().map(RegionName::as_str).collect::<Vec<_>>().join(", ");
                 return Err(WanError::UnknownPair { key: key.clone(), regions });
             };
-            if pairs.next().is_some() {
+            if region_pairs.next().is_some() {
                 return Err(WanError::Ambiguous { key: key.clone() });
             }
             if a == b {
@@ -96,11 +96,11 @@ impl WanTable {
             if span.get() > Duration::from_secs(60) {
                 return Err(WanError::TooLong { key: key.clone(), span: *span });
             }
-            if table.insert(sorted_pair(a, b), span.get()).is_some() {
+            if round_trips.insert(sorted_pair(a, b), span.get()).is_some() {
                 return Err(WanError::Duplicate { key: key.clone() });
             }
         }
-        Ok(table)
+        Ok(round_trips)
     }
 
     pub fn max_round_trip(&self) -> Duration {
@@ -110,8 +110,8 @@ impl WanTable {
     /// The configured round-trip time between two regions, in either order. Zero if none is simulated, as within a
     /// region.
     pub fn round_trip(&self, a: &RegionName, b: &RegionName) -> Duration {
-        let keys = [format!("{a}-{b}"), format!("{b}-{a}")];
-        keys.iter().find_map(|key| self.0.get(key)).map_or(Duration::ZERO, |span| span.get())
+        let pair_keys = [format!("{a}-{b}"), format!("{b}-{a}")];
+        pair_keys.iter().find_map(|key| self.0.get(key)).map_or(Duration::ZERO, |span| span.get())
     }
 }
 

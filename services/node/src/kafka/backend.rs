@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_access::{Proof, Signature};
+use meridian_access::{ScramProof, Signature};
 use meridian_kafka::{
-    Backend, Broker, Caller, ClusterInfo, Credentials, Direction, Extent, Peer, PublishRequest,
-    PublishResult, ReadRequest, ReadResult, StreamNames, StreamView, ViewKey,
+    Backend, Broker, Caller, ClusterInfo, Credentials, LaneOffsets, Peer, PublishRequest, PublishResult,
+    QuotaDirection, ReadRequest, ReadResult, StreamNames, StreamView, StreamVisibilityKey,
 };
 use meridian_metadata::catalog::StreamRow;
-use meridian_sessions::{FetchedLane, LaneExtent, LaneFetch, ProtocolSession, Traffic};
+use meridian_sessions::{FetchedLane, LaneExtent, LaneFetch, ProtocolSession, TrafficDirection};
 use meridian_types::{Lane, NodeId, Offset, StreamId, TenantName, Timestamp};
 use meridian_wire::{ApiError, Rpc, v1};
 
@@ -31,15 +31,15 @@ impl Backend for NodeBackend {
     type Caller = NodeCaller;
 
     fn authenticate(&self, peer: &Peer, credentials: Credentials) -> Result<NodeCaller, ApiError> {
-        let key = match &credentials {
+        let api_key = match &credentials {
             Credentials::Anonymous => None,
-            Credentials::ApiKey(key) => Some(key.as_str()),
+            Credentials::ApiKey(api_key) => Some(api_key.as_str()),
         };
-        let certificate = peer.certificate.as_deref();
-        match self.0.0.sessions.authenticate(peer.address, certificate, key) {
+        let certificate = peer.certificate_identity.as_deref();
+        match self.0.0.sessions.authenticate(peer.address, certificate, api_key) {
             Ok(session) => Ok(NodeCaller { backend: self.clone(), session }),
             // Replace the gateway's message, because it refers to gRPC metadata, which Kafka clients do not have.
-            Err(error) if key.or(certificate).is_none() => {
+            Err(error) if api_key.or(certificate).is_none() => {
                 let message = "authentication is required: set sasl.mechanism to PLAIN and use an API key as the \
                  password, or present a client certificate if the listener uses TLS";
                 Err(ApiError::new(error.reason, message))
@@ -48,7 +48,11 @@ impl Backend for NodeBackend {
         }
     }
 
-    fn authenticate_scram(&self, peer: &Peer, proof: &Proof) -> Result<(NodeCaller, Signature), ApiError> {
+    fn authenticate_scram(
+        &self,
+        peer: &Peer,
+        proof: &ScramProof,
+    ) -> Result<(NodeCaller, Signature), ApiError> {
         let (session, signature) = self.0.0.sessions.authenticate_scram(peer.address, proof)?;
         Ok((NodeCaller { backend: self.clone(), session }, signature))
     }
@@ -62,25 +66,25 @@ pub(crate) struct NodeCaller {
 }
 
 impl NodeCaller {
-    fn view(&self, row: &Arc<StreamRow>) -> Arc<StreamView> {
+    fn stream_view(&self, row: &Arc<StreamRow>) -> Arc<StreamView> {
         let (parts, view_cache) = &*self.backend.0;
         view_cache.get(parts, row)
     }
 
     fn brokers(&self) -> Vec<Broker> {
         let addresses = self.backend.0.0.region.kafka_addresses().into_iter();
-        let broker = |(node, address): (NodeId, String)| {
+        let to_broker = |(node, address): (NodeId, String)| {
             let HostPort { host, port } = address.parse().ok()?;
             Some(Broker { node, host, port })
         };
-        addresses.filter_map(broker).collect()
+        addresses.filter_map(to_broker).collect()
     }
 }
 
-const fn to_traffic(direction: Direction) -> Traffic {
+const fn to_traffic(direction: QuotaDirection) -> TrafficDirection {
     match direction {
-        Direction::Produce => Traffic::Ingress,
-        Direction::Fetch => Traffic::Egress,
+        QuotaDirection::Produce => TrafficDirection::Ingress,
+        QuotaDirection::Fetch => TrafficDirection::Egress,
     }
 }
 
@@ -123,37 +127,38 @@ impl Caller for NodeCaller {
         StreamNames { streams, other_regions: other_regions.collect() }
     }
 
-    fn view_key(&self) -> ViewKey {
+    fn visibility_key(&self) -> StreamVisibilityKey {
         let principal = self.session.principal().map(ToString::to_string).unwrap_or_default();
-        ViewKey { principal, revision: self.backend.0.0.catalog.state().revision() }
+        StreamVisibilityKey { principal, revision: self.backend.0.0.catalog.state().revision() }
     }
 
     fn cached_stream(&self, name: &str) -> Option<Arc<StreamView>> {
-        self.session.visible_stream(name).map(|row| self.view(&row))
+        self.session.visible_stream(name).map(|row| self.stream_view(&row))
     }
 
     fn cached_stream_by_id(&self, id: StreamId) -> Option<Arc<StreamView>> {
-        self.session.visible_stream_by_id(id).map(|row| self.view(&row))
+        self.session.visible_stream_by_id(id).map(|row| self.stream_view(&row))
     }
 
     async fn stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
-        self.session.resolve_stream(name).await.map(|row| self.view(&row))
+        self.session.resolve_stream(name).await.map(|row| self.stream_view(&row))
     }
 
     fn local_stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
-        self.session.local_stream(name).map(|row| self.view(&row))
+        self.session.local_stream(name).map(|row| self.stream_view(&row))
     }
 
     async fn publish(&self, batch: PublishRequest) -> Result<PublishResult, ApiError> {
-        let PublishRequest { stream, partition, batch, timeout, require_regions } = batch;
-        let base_offset = self.session.publish(stream.id, partition, batch, timeout, require_regions).await?;
+        let PublishRequest { stream, partition, batch, timeout, require_min_regions } = batch;
+        let base_offset =
+            self.session.publish(stream.id, partition, batch, timeout, require_min_regions).await?;
         let BackendParts { catalog, shard_host, .. } = &self.backend.0.0;
-        let log_start = catalog.state().trimmed_before(Lane {
+        let log_start_offset = catalog.state().trimmed_before(Lane {
             stream: stream.id,
             partition,
             origin: shard_host.local_origin(),
         });
-        Ok(PublishResult { base_offset, log_start })
+        Ok(PublishResult { base_offset, log_start_offset })
     }
 
     fn can_publish(&self, stream: StreamId) -> bool {
@@ -171,7 +176,7 @@ impl Caller for NodeCaller {
         &self,
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
-    ) -> Result<Vec<Extent>, ApiError> {
+    ) -> Result<Vec<LaneOffsets>, ApiError> {
         let extents = self.session.extents(stream.id, since).await?.into_iter();
         Ok(extents
             .map(
@@ -182,13 +187,13 @@ impl Caller for NodeCaller {
                      stable_offset,
                      time_offset,
                      retained_bytes,
-                 }| Extent {
+                 }| LaneOffsets {
                     lane,
-                    start: start_offset,
-                    end: end_offset,
+                    start_offset,
+                    end_offset,
                     stable_offset,
                     offset_at_time: time_offset,
-                    bytes: retained_bytes,
+                    retained_bytes,
                 },
             )
             .collect())
@@ -203,11 +208,11 @@ impl Caller for NodeCaller {
     }
 
     async fn read(&self, requests: Vec<ReadRequest>) -> Vec<Result<ReadResult, ApiError>> {
-        let to_lane_fetch = |ReadRequest { lane, from: from_offset, max_bytes, read_committed }| LaneFetch {
+        let to_lane_fetch = |ReadRequest { lane, from_offset, max_bytes, read_committed }| LaneFetch {
             lane,
             from_offset,
             max_bytes,
-            only_stable: read_committed,
+            read_committed,
         };
         let lane_fetches: Vec<LaneFetch> = requests.into_iter().map(to_lane_fetch).collect();
         let to_read_result = |FetchedLane {
@@ -221,8 +226,8 @@ impl Caller for NodeCaller {
                               }| {
             ReadResult {
                 batches,
-                start: start_offset,
-                end: end_offset,
+                start_offset,
+                end_offset,
                 stable_offset,
                 aborted_offsets,
                 stalled_transactions: transaction_notices,
@@ -237,11 +242,11 @@ impl Caller for NodeCaller {
         self.session.wait_for_events(&lanes).await;
     }
 
-    fn throttle_time(&self, direction: Direction) -> Duration {
+    fn throttle_time(&self, direction: QuotaDirection) -> Duration {
         self.session.throttle_time(to_traffic(direction))
     }
 
-    async fn wait_for_quota(&self, direction: Direction) {
+    async fn wait_for_quota(&self, direction: QuotaDirection) {
         self.session.wait_for_quota(to_traffic(direction)).await;
     }
 
@@ -271,7 +276,9 @@ impl Caller for NodeCaller {
             return Some(coordinator);
         }
         // The coordinator has no Kafka listener. Any broker can stand in, provided that all nodes choose the same one.
-        let hash = group.bytes().fold(0, |hash: usize, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
-        brokers.get(hash.checked_rem(brokers.len())?).map(|broker| broker.node)
+        let group_name_hash = group.bytes().fold(0, |group_name_hash: usize, byte| {
+            group_name_hash.wrapping_mul(31).wrapping_add(byte.into())
+        });
+        brokers.get(group_name_hash.checked_rem(brokers.len())?).map(|broker| broker.node)
     }
 }

@@ -48,9 +48,13 @@ impl ViewCache {
     }
 
     fn look_up(&self, row: &Arc<StreamRow>, leaders: &mut LeaderLookup) -> Arc<StreamView> {
-        let entry =
-            self.0.lock().get(&row.id).filter(|entry| entry.is_fresh(row)).map(|entry| entry.view.clone());
-        entry.unwrap_or_else(|| {
+        let cached_view = self
+            .0
+            .lock()
+            .get(&row.id)
+            .filter(|cached_view| cached_view.is_fresh(row))
+            .map(|cached_view| cached_view.view.clone());
+        cached_view.unwrap_or_else(|| {
             let view = Arc::new(leaders.build_view(row));
             self.insert(CacheEntry {
                 stream_row: row.clone(),
@@ -112,11 +116,18 @@ impl<'a> LeaderLookup<'a> {
 
     fn build_view(&mut self, row: &StreamRow) -> StreamView {
         let writers = writer_regions(self.parts);
-        let partitions = row.settings.partitions;
-        let leader =
+        let partition_count = row.settings.partitions;
+        let leader_of_partition =
             |partition| self.leader_of(self.parts.shard_host.local_shard_id(row.id, Partition(partition)));
-        let leaders = (0..partitions).map(leader).collect();
-        let rules = meridian_kafka::topic_rules(&row.settings.labels);
-        StreamView { id: row.id, name: row.name.clone(), partitions, writer_regions: writers, leaders, rules }
+        let partition_leaders = (0..partition_count).map(leader_of_partition).collect();
+        let topic_rules = meridian_kafka::topic_rules(&row.settings.labels);
+        StreamView {
+            id: row.id,
+            name: row.name.clone(),
+            partition_count,
+            writer_regions: writers,
+            partition_leaders,
+            topic_rules,
+        }
     }
 }

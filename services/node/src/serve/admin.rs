@@ -54,10 +54,10 @@ pub(super) fn serve(
     services: &LateServices,
     close: CancellationToken,
 ) -> JoinHandle<io::Result<()>> {
-    let serving = &services.serving_slot;
+    let serving_slot = &services.serving_slot;
     let is_exposed = !node.config.listen.admin.ip().is_loopback();
     let admin = AdminState {
-        serving_slot: serving.clone(),
+        serving_slot: serving_slot.clone(),
         wait_reason: services.wait_reason.clone(),
         metrics: node.metrics.clone(),
         catalog: node.catalog.clone(),
@@ -76,7 +76,8 @@ pub(super) fn serve(
         node.tls.admin.clone(),
     )
     .boxed();
-    let router = admin.router().merge(Console::new(node, serving).router()).layer(from_fn(track_request));
+    let router =
+        admin.router().merge(Console::new(node, serving_slot).router()).layer(from_fn(track_request));
     let service = router.into_make_service_with_connect_info::<AdminConnection>();
     tokio::spawn(async move {
         axum::serve(AdminListener { incoming, address }, service)
@@ -124,9 +125,9 @@ async fn track_request(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let in_use = connection.activity.mark_in_use();
+    let in_use_guard = connection.activity.mark_in_use();
     request.extensions_mut().insert(ConnectInfo(RemoteAddr(connection.remote_address)));
-    next.run(request).await.map(|body| Body::new(TrackedBody { body, _in_use: in_use }))
+    next.run(request).await.map(|body| Body::new(TrackedBody { body, _in_use: in_use_guard }))
 }
 
 /// A response body that keeps its connection marked as in use, so that the console's streaming responses do not time
@@ -190,11 +191,11 @@ impl AdminState {
 /// Requires an API key with the view permission, or the operate permission for requests that change state.
 async fn require_api_key(State(admin): State<AdminState>, request: Request, next: Next) -> Response {
     let permission = if request.method().is_safe() { Permission::View } else { Permission::Operate };
-    let state = admin.catalog.state();
-    let error = match admit_operator(&state, admin.clock.now(), request.headers(), permission) {
+    let catalog_state = admin.catalog.state();
+    let error = match admit_operator(&catalog_state, admin.clock.now(), request.headers(), permission) {
         Ok(key) => {
             if let Some((services, ..)) = &*admin.serving_slot.read() {
-                record_key_use(services.gateway(), &state, key);
+                record_key_use(services.gateway(), &catalog_state, key);
             }
             return next.run(request).await;
         }
@@ -237,15 +238,15 @@ async fn get_metrics(State(admin): State<AdminState>) -> impl IntoResponse {
 
 /// Collects and encodes the current metrics.
 pub(super) async fn render_metrics(
-    serving: &ServingSlot,
+    serving_slot: &ServingSlot,
     metrics: &Metrics,
     tls: &NodeTls,
     data_dir: &Path,
 ) -> String {
     tls.collect_metrics(metrics);
     process::collect_process_metrics(metrics, data_dir);
-    let serving = serving.read().clone();
-    if let Some((services, _)) = serving {
+    let serving_slot = serving_slot.read().clone();
+    if let Some((services, _)) = serving_slot {
         collect_metrics(&services).await;
     }
     metrics.encode()
@@ -281,9 +282,9 @@ pub(super) async fn report_memory_bound(
         let region_peers = region.placement().nodes().count().saturating_sub(1);
         let remote_nodes = remote_nodes().len();
         if reported_node_counts.replace((region_peers, remote_nodes)) != Some((region_peers, remote_nodes)) {
-            let bound = config.memory_bound_with(region_peers, remote_nodes);
-            metrics.memory_bound_bytes.set(i64::try_from(bound.0).unwrap_or(i64::MAX));
-            tracing::info!(%bound, region_peers, remote_nodes, "memory is bounded by the configured limits");
+            let memory_bound = config.memory_bound_with(region_peers, remote_nodes);
+            metrics.memory_bound_bytes.set(i64::try_from(memory_bound.0).unwrap_or(i64::MAX));
+            tracing::info!(%memory_bound, region_peers, remote_nodes, "memory is bounded by the configured limits");
         }
         let changed = tokio::select! {
             changed = changed.changed() => changed.is_ok(),

@@ -96,13 +96,14 @@ fn allowed_hosts(config: &NodeConfig) -> Vec<String> {
 
 /// Extracts the session token from the request's cookies.
 fn session_token(headers: &HeaderMap) -> Option<SessionToken> {
-    let is_local = headers.get(HOST).and_then(|host| host.to_str().ok()).is_some_and(is_loopback);
+    let is_loopback_host = headers.get(HOST).and_then(|host| host.to_str().ok()).is_some_and(is_loopback);
     let cookie_headers = headers.get_all(COOKIE).into_iter().filter_map(|line| line.to_str().ok());
     let parse_cookie = |cookie: &str| {
         let (name, value) = cookie.trim().split_once('=')?;
         let secure_cookie_name = name.strip_prefix(SECURE_COOKIE_PREFIX);
-        let is_session = secure_cookie_name.or(Some(name).filter(|_| is_local)) == Some(SESSION_COOKIE);
-        if is_session { value.parse().ok() } else { None }
+        let is_session_cookie =
+            secure_cookie_name.or(Some(name).filter(|_| is_loopback_host)) == Some(SESSION_COOKIE);
+        if is_session_cookie { value.parse().ok() } else { None }
     };
     cookie_headers.flat_map(|line| line.split(';')).find_map(parse_cookie)
 }
@@ -133,10 +134,12 @@ async fn reject_cross_site(
     next: Next,
 ) -> Response {
     let path = request.uri().path();
-    let is_page = request.method().is_safe() && path != SESSION_PATH;
-    match console.0.request_guard.rejection_reason(&request, remote_address.ip(), is_page) {
+    let is_page_request = request.method().is_safe() && path != SESSION_PATH;
+    match console.0.request_guard.rejection_reason(&request, remote_address.ip(), is_page_request) {
         None => next.run(request).await,
-        Some(reason) if is_page => (StatusCode::FORBIDDEN, PAGE_HEADERS, reason + "\n").into_response(),
+        Some(reason) if is_page_request => {
+            (StatusCode::FORBIDDEN, PAGE_HEADERS, reason + "\n").into_response()
+        }
         Some(reason) if path == SESSION_PATH => error_response(StatusCode::FORBIDDEN, reason),
         Some(reason) => GrpcWebHandler::error_response(Status::permission_denied(reason)).map(Body::new),
     }
@@ -152,8 +155,8 @@ async fn get_session(State(console): State<Console>, headers: HeaderMap) -> Resp
     let (principal, expires_at) = login_info.unzip();
     let ConsoleSection { environment, colour, .. } = &console.0.config;
     let environment = (!environment.is_empty()).then(|| json!({ "name": environment, "colour": colour }));
-    let login = if console.0.request_guard.auth_required { "required" } else { "none" };
-    let session = json!({ "login": login, "principal": principal, "expires_at_ms": expires_at, "environment": environment });
+    let login_mode = if console.0.request_guard.auth_required { "required" } else { "none" };
+    let session = json!({ "login": login_mode, "principal": principal, "expires_at_ms": expires_at, "environment": environment });
     json_response(StatusCode::OK, session)
 }
 

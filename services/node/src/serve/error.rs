@@ -56,7 +56,9 @@ pub enum ServeError {
         source: std::io::Error,
     },
     /// The region was restored under a new incarnation. The node must restart to write under it.
-    #[error("this node's region was restored and now writes as {origin}; restart this node to resume writing")]
+    #[error(
+        "this node's region was restored and now writes as {origin}; restart this node to resume writing"
+    )]
     Restored {
         /// The region's new origin.
         origin: Origin,

@@ -6,7 +6,7 @@
 use std::io;
 use std::path::Path;
 
-use meridian_files::{ReadAccess, replace};
+use meridian_files::{ReadAccess, replace_atomically};
 use meridian_region::GapRegistry;
 
 const FILE: &str = "gaps";
@@ -22,10 +22,10 @@ pub(super) fn load_and_persist(gaps: &GapRegistry, data_dir: &Path) {
             return;
         }
     };
-    let save = move |bytes: &[u8]| {
-        if let Err(error) = replace(&path, bytes, ReadAccess::SystemDefault) {
+    let save_gaps = move |bytes: &[u8]| {
+        if let Err(error) = replace_atomically(&path, bytes, ReadAccess::SystemDefault) {
             tracing::error!(path = %path.display(), %error, "failed to save the region's list of gaps");
         }
     };
-    gaps.open(&saved_bytes, Box::new(save));
+    gaps.open(&saved_bytes, Box::new(save_gaps));
 }

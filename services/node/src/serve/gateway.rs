@@ -58,7 +58,7 @@ pub(super) fn build_services(
     node: &Node,
     host: &Arc<ShardHost>,
     links: &Arc<Links>,
-    serving: &ServingSlot,
+    serving_slot: &ServingSlot,
 ) -> Admin {
     let limits = &node.config.limits;
     let context = NodeContext::new(NodeComponents {
@@ -72,7 +72,7 @@ pub(super) fn build_services(
         clock: node.clock.clone(),
         metrics: node.metrics.clone(),
         traces: node.traces.clone(),
-        node_info: Arc::new(LocalNodeInfo::new(node, serving)),
+        node_info: Arc::new(LocalNodeInfo::new(node, serving_slot)),
     });
     let gateway = Gateway::new(
         Reads::new(context, node.config.storage.when_full == WhenFull::DropOldest),
@@ -106,7 +106,7 @@ pub(super) struct ClientServers {
     health: HealthService,
     grpc_task: JoinHandle<Result<(), Infallible>>,
     kafka_task: JoinHandle<Result<(), Infallible>>,
-    /// Cancelled to let the Kafka listener start serving.
+    /// A start signal: the Kafka listener begins serving when this token is cancelled.
     kafka_ready: CancellationToken,
     shutdown: CancellationToken,
     _tasks: JoinSet<()>,
@@ -145,15 +145,15 @@ impl ClientServers {
             max_requests: MAX_REQUESTS_PER_CONNECTION,
             max_connection_age,
         };
-        let slots = ConnectionSlots::new(limits.connections);
+        let connection_slots = ConnectionSlots::new(limits.connections);
         let kafka_task = kafka::serve(
             node,
             listeners.kafka,
             (groups, routes.clone()),
-            &slots,
+            &connection_slots,
             [kafka_ready.clone(), shutdown.clone()],
         );
-        let incoming = accept(listeners.client, "client", slots, node.metrics.clone());
+        let incoming = accept(listeners.client, "client", connection_slots, node.metrics.clone());
         let grpc_web = GrpcWebHandler::new(gateway, routes.clone());
         let (services, kafka_port) =
             (gateway.metering().layer(routes), node.config.listen.kafka.map(|address| address.port()));
@@ -175,16 +175,16 @@ impl ClientServers {
         let Self { admin, health, grpc_task, kafka_task, kafka_ready, .. } = self;
         let gateway = admin.gateway();
         let serving = async {
-            let ready = node.region.wait_until_ready(host);
-            tokio::pin!(ready);
-            if tokio::time::timeout(LOCAL_READS_DELAY, &mut ready).await.is_err() {
+            let shards_ready = node.region.wait_until_ready(host);
+            tokio::pin!(shards_ready);
+            if tokio::time::timeout(LOCAL_READS_DELAY, &mut shards_ready).await.is_err() {
                 gateway.set_readable();
                 kafka_ready.cancel();
                 tracing::warn!(
                     "this node is read-only for now: some shards have no reachable leader or are still \
                      catching up. Reads use local data, and publishes are rejected"
                 );
-                ready.await;
+                shards_ready.await;
             }
             // Register the owner API key before serving, because the first client may be the owner, possibly using
             // SCRAM.

@@ -22,7 +22,7 @@ use crate::kafka::{BackendParts, NodeBackend};
 /// Matches the idle timeout of Kafka's own brokers, which clients rely on.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Serves Kafka clients from when `ready` is cancelled until `close` is cancelled.
+/// Serves Kafka clients. Cancelling `ready` starts the listener, and cancelling `close` stops it.
 pub(super) fn serve(
     node: &Node,
     listeners: Vec<TcpListener>,
@@ -58,7 +58,7 @@ pub(super) fn serve(
     let incoming = futures::stream::select_all(listeners.into_iter().map(accept_on));
     let incoming = handshakes(incoming, node.tls.client.clone()).map(|handshake| async move {
         let AcceptedConnection { stream, peer_addr, certificate_name } = handshake.await?;
-        Some((stream, Peer { address: peer_addr, certificate: certificate_name }))
+        Some((stream, Peer { address: peer_addr, certificate_identity: certificate_name }))
     });
     tokio::spawn(async move {
         if close.run_until_cancelled(ready.cancelled()).await.is_some() {

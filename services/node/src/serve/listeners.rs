@@ -55,11 +55,11 @@ async fn bind_ipv6_loopback(address: SocketAddr) -> Option<TcpListener> {
     if ![Ipv4Addr::LOCALHOST, Ipv4Addr::UNSPECIFIED].iter().any(|ip| address.ip() == *ip) {
         return None;
     }
-    let other = SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()));
-    let bind_result = TcpListener::bind(other).await;
+    let ipv6_address = SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()));
+    let bind_result = TcpListener::bind(ipv6_address).await;
     // Ignore other errors: they mean that the machine has no IPv6, so clients will not try ::1.
     if bind_result.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
-        tracing::warn!(%other, "another process listens on this address, so Kafka clients that connect to localhost may reach \
+        tracing::warn!(%ipv6_address, "another process listens on this address, so Kafka clients that connect to localhost may reach \
          the wrong process; configure those clients with 127.0.0.1");
     }
     bind_result.ok()
@@ -67,11 +67,13 @@ async fn bind_ipv6_loopback(address: SocketAddr) -> Option<TcpListener> {
 
 /// Binds `address`, and retries while it is not yet assigned, as can happen during boot.
 async fn bind_with_retry(listener: &'static str, address: SocketAddr) -> Result<TcpListener, ServeError> {
-    let start = Instant::now();
+    let started_at = Instant::now();
     let mut has_warned = false;
     loop {
         match TcpListener::bind(address).await {
-            Err(error) if error.kind() == ErrorKind::AddrNotAvailable && start.elapsed() < BIND_TIMEOUT => {
+            Err(error)
+                if error.kind() == ErrorKind::AddrNotAvailable && started_at.elapsed() < BIND_TIMEOUT =>
+            {
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(listener, %address, "the address is not assigned to this machine yet; waiting for it");
                 }

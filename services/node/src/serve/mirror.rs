@@ -81,13 +81,13 @@ impl Mirror {
     }
 }
 
-/// Assigns each link the current shards of its source region. Every link also gets the shards of all past incarnations,
-/// because any region may have the longest copy of those.
+/// Assigns each mirror link the current shards of its source region. Every link also gets the shards that any region
+/// wrote before it was restored, because the longest copy of those shards may be in any region.
 fn assign_shards_to_links(node: &Node, host: &ShardHost, links: &Links) -> Result<(), ServeError> {
-    let state = node.catalog.state();
-    for region in state.regions().filter(|region| region.name != node.local_node.region) {
+    let catalog_state = node.catalog.state();
+    for region in catalog_state.regions().filter(|region| region.name != node.local_node.region) {
         links.start(&region.name);
-        for (shard, is_past_incarnation) in state.mirrored_shards(region.id) {
+        for (shard, is_past_incarnation) in catalog_state.mirrored_shards(region.id) {
             links.add_shard(&region.name, &host.get_or_open(shard)?, is_past_incarnation);
         }
     }

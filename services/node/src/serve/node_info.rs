@@ -39,10 +39,10 @@ pub(super) struct LocalNodeInfo {
 impl LocalNodeInfo {
     pub fn new(node: &Node, serving: &ServingSlot) -> Self {
         let DataDirLayout { root: data_dir, index: index_dir, .. } = DataDirLayout::from_config(&node.config);
-        let configuration = node.config.effective_toml();
+        let config_toml_result = node.config.effective_toml();
         Self {
             started_at: node.started_at,
-            config_toml: configuration
+            config_toml: config_toml_result
                 .unwrap_or_else(|error| format!("# cannot display the configuration: {error}\n")),
             data_dir,
             index_dir,
@@ -100,11 +100,11 @@ impl NodeInfo for LocalNodeInfo {
     }
 
     fn disk_usage(&self) -> io::Result<DiskUsage> {
-        let stats = statvfs(&self.data_dir)?;
-        let block_bytes = stats.fragment_size();
+        let filesystem_stats = statvfs(&self.data_dir)?;
+        let block_bytes = filesystem_stats.fragment_size();
         Ok(DiskUsage {
-            capacity_bytes: stats.blocks().saturating_mul(block_bytes),
-            free_bytes: stats.blocks_available().saturating_mul(block_bytes),
+            capacity_bytes: filesystem_stats.blocks().saturating_mul(block_bytes),
+            free_bytes: filesystem_stats.blocks_available().saturating_mul(block_bytes),
             index_bytes: disk_usage(&self.index_dir)?,
         })
     }

@@ -70,8 +70,8 @@ impl RaftGroups {
         // Client reads and greetings use a third dialer, so that they delay neither Raft group.
         let read_dialer =
             PeerDialer::with_timeout(&config, &local_node, tls.outbound_tls(), READ_CONNECT_TIMEOUT);
-        let home = local_origin(&config, &catalog.state());
-        local_node.incarnation = home.incarnation;
+        let startup_origin = local_origin(&config, &catalog.state());
+        local_node.incarnation = startup_origin.incarnation;
         let placement_config = placement_config(&config, &local_node, data_dir);
         let placement =
             match PlacementGroup::start(placement_config, placement_dialer.clone(), on_fatal).await {
@@ -97,7 +97,7 @@ impl RaftGroups {
             placement_dialer.clone(),
             peer_validator.clone(),
             durable_marks.clone(),
-            Arc::new(CatalogShards { catalog: catalog.clone(), local_origin: home }),
+            Arc::new(CatalogShards { catalog: catalog.clone(), local_origin: startup_origin }),
         );
         let mut tasks = JoinSet::new();
         for dialer in [&link_dialer, &placement_dialer, &read_dialer] {
@@ -108,7 +108,7 @@ impl RaftGroups {
         let node = Node {
             config,
             local_node,
-            local_origin: home,
+            local_origin: startup_origin,
             clock,
             started_at,
             catalog,
@@ -147,10 +147,10 @@ impl RaftGroups {
             catalog.clone(),
             clock.clone(),
         ));
-        let plan = cluster_plan(&node.config);
+        let bootstrap_plan = cluster_plan(&node.config);
         let report_wait_reason = |reason: String| wait_reason.set(Some(reason));
         join_cluster(
-            &plan,
+            &bootstrap_plan,
             &node.local_node,
             catalog,
             &placement,
@@ -160,14 +160,15 @@ impl RaftGroups {
         )
         .await?;
         if !node.config.is_founder() {
-            let founders = plan.founders.iter().map(|founder| (founder.id, founder.peer_address.clone()));
+            let founders =
+                bootstrap_plan.founders.iter().map(|founder| (founder.id, founder.peer_address.clone()));
             self.tasks.spawn(announce_cluster(founders.collect(), catalog.clone()));
         }
-        // Report the feature level before joining, because a region that has skipped a transaction admits nodes by
-        // their reported level.
+        // Report this node's feature level before joining the region. Once a region has skipped a transaction, it
+        // admits a node only if its reported level is high enough.
         self.tasks.spawn(report_feature_level(node.local_node.node, catalog.clone(), clock.clone()));
         wait_reason.set(Some(format!("waiting for a majority of the nodes of region {region}")));
-        join_region(&plan, &node.local_node, catalog, &placement).await?;
+        join_region(&bootstrap_plan, &node.local_node, catalog, &placement).await?;
         wait_reason.set(None);
         Ok(())
     }
@@ -258,6 +259,6 @@ fn check_round_trip(election_min: Span, round_trip: Duration) -> Result<(), Stri
     Err(format!(
         "{} away (round trip), too far to bootstrap the catalog with raft.election_min = {election_min}. On every \
          node, set raft.election_min to at least {required_timeout}, and raft.election_max to twice that value",
-        Span::whole_millis(round_trip)
+        Span::truncated_to_millis(round_trip)
     ))
 }

@@ -65,7 +65,7 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
     let (health, health_service) = tonic_health::server::health_reporter();
     let health = HealthService(health);
     health.set_serving(false).await;
-    let reflection = || {
+    let reflection_builder = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(CLIENT_DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
@@ -82,10 +82,10 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
             .max_encoding_message_size(2 * MAX_MESSAGE_BYTES)
     });
     let (group_manager, billing) = (admin.groups(), admin.billing());
-    let groups = wrap_with_auth(gateway, group_manager, |group_manager, caller_gateway| {
+    let group_service = wrap_with_auth(gateway, group_manager, |group_manager, caller_gateway| {
         GroupServiceServer::new(GroupApi(group_manager.with_gateway(caller_gateway)))
     });
-    let queues = wrap_with_auth(gateway, group_manager, |group_manager, caller_gateway| {
+    let queue_service = wrap_with_auth(gateway, group_manager, |group_manager, caller_gateway| {
         QueueServiceServer::new(QueueApi(group_manager.with_gateway(caller_gateway)))
     });
     let billing = wrap_with_auth(gateway, billing, |billing, caller_gateway| {
@@ -94,24 +94,24 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
     let streams = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         StreamServiceServer::new(StreamApi(admin.with_gateway(caller_gateway)))
     });
-    let backups = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
+    let backup_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         BackupServiceServer::new(BackupApi(admin.with_gateway(caller_gateway)))
     });
     let cluster = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         NodeProxy::for_clients(admin.with_gateway(caller_gateway))
     });
-    let access =
+    let access_service =
         AuthService::new(gateway, |caller_gateway| AccessServiceServer::new(AccessApi(caller_gateway)));
     let routes = Routes::new(health_service)
-        .add_service(reflection().build_v1()?)
-        .add_service(reflection().build_v1alpha()?)
+        .add_service(reflection_builder().build_v1()?)
+        .add_service(reflection_builder().build_v1alpha()?)
         .add_service(events)
-        .add_service(groups)
-        .add_service(queues)
+        .add_service(group_service)
+        .add_service(queue_service)
         .add_service(streams)
-        .add_service(access)
+        .add_service(access_service)
         .add_service(billing)
-        .add_service(backups)
+        .add_service(backup_service)
         .add_service(cluster);
     Ok((routes.prepare(), health))
 }

@@ -15,7 +15,7 @@ const VOLUME_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs `run_node` on a new runtime with `workers` threads (0 means one per CPU), then drops all its tasks and releases
 /// the data directory. Blocks the calling thread.
-pub(super) fn run(
+pub(super) fn run_on_new_runtime(
     workers: usize,
     data_dir: DataDir,
     run_node: impl AsyncFnOnce(&DataDir) -> Result<(), ServeError>,
@@ -26,7 +26,7 @@ pub(super) fn run(
     }
     let runtime = builder.enable_all().thread_name("meridian").build();
     let runtime = runtime.map_err(|source| ServeError::System { context: "cannot start threads", source })?;
-    let outcome = runtime.block_on(run_node(&data_dir));
+    let node_result = runtime.block_on(run_node(&data_dir));
 
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
@@ -41,5 +41,5 @@ pub(super) fn run(
         }
         std::thread::sleep(VOLUME_RELEASE_POLL_INTERVAL);
     }
-    outcome
+    node_result
 }

@@ -79,13 +79,13 @@ impl Storage {
         spawn_inline_writer(&writer);
 
         let catalog = node.catalog.clone();
-        let partition_count = move |stream| {
+        let partition_count_of = move |stream| {
             catalog.state().stream(stream).map_or(0, |row: &Arc<StreamRow>| row.settings.partitions)
         };
         let shard_host = ShardHost::open(
             HostConfig {
                 local_node: node.local_node.node,
-                boot: node.local_node.boot_count,
+                boot_count: node.local_node.boot_count,
                 local_origin: node.local_origin,
                 shard_count: region.shard_count,
                 tail_cache_bytes: limits.tail_bytes.0 as usize,
@@ -99,19 +99,19 @@ impl Storage {
             node.clock.clone(),
             Arc::new(GroupPlacement),
             node.region.peers(),
-            Arc::new(partition_count),
+            Arc::new(partition_count_of),
             recovered,
             Arc::new(|message| fatal(&message)),
             node.traces.clone(),
         )
         .inspect_err(|_| writer.shutdown())?;
         let shard_host = Arc::new(shard_host);
-        let mirrored_by_all =
+        let fully_mirrored_seq_of =
             mirrored_seq_lookup(node.local_origin, node.catalog.clone(), node.durable_marks.clone());
         shard_host
             .reader()
             .retention_holds()
-            .set_policy(mirrored_by_all.clone(), node.config.storage.held_for_regions.get());
+            .set_policy(fully_mirrored_seq_of.clone(), node.config.storage.held_for_regions.get());
         let mut tasks = JoinSet::new();
         tasks.spawn({
             let shard_host = shard_host.clone();
@@ -126,7 +126,7 @@ impl Storage {
             };
             let (shard_host, metrics) = (shard_host.clone(), node.metrics.clone());
             let (catalog, local_region) = (node.catalog.clone(), node.local_origin.region);
-            let retention: RetentionLookup = Arc::new(move |stream| {
+            let retention_lookup: RetentionLookup = Arc::new(move |stream| {
                 let CatalogRetention { max_age, max_bytes_per_lane, trim_cursor: trimmed_to, deleted } =
                     catalog.state().retention_policy(stream, local_region);
                 Some(LaneRetention {
@@ -138,7 +138,7 @@ impl Storage {
             });
             let when_full = match storage.when_full {
                 WhenFull::Refuse => meridian_shard::DiskFullPolicy::Reject,
-                WhenFull::DropOldest => meridian_shard::DiskFullPolicy::DropOldest(mirrored_by_all),
+                WhenFull::DropOldest => meridian_shard::DiskFullPolicy::DropOldest(fully_mirrored_seq_of),
             };
             let gap_recorder =
                 Arc::new(GapRecorder::new(node.region.clone(), node.catalog.clone(), node.clock.clone()));
@@ -156,7 +156,7 @@ impl Storage {
                     );
                 }
             };
-            async move { shard_host.run_cleaner(config, retention, when_full, on_dropped).await }
+            async move { shard_host.run_cleaner(config, retention_lookup, when_full, on_dropped).await }
         });
         tasks.spawn({
             let (shard_host, catalog) = (shard_host.clone(), node.catalog.clone());
@@ -167,7 +167,7 @@ impl Storage {
                 shard_host.trigger_cleanup();
                 while catalog_changes.changed().await.is_ok() {
                     let state = catalog.state();
-                    if !state.has_same_trims(&previous_state) {
+                    if !state.has_same_trim_cursors(&previous_state) {
                         shard_host.trigger_cleanup();
                     }
                     previous_state = state;
@@ -203,18 +203,18 @@ fn open_volume(
     };
     let applied_seqs: BTreeMap<ShardId, Seq> =
         index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-    let applied_seq = |shard: ShardId| applied_seqs.get(&shard).copied().unwrap_or(Seq::ZERO);
+    let applied_seq_of = |shard: ShardId| applied_seqs.get(&shard).copied().unwrap_or(Seq::ZERO);
     let replay_point = ReplayPoint::load(index)?;
-    Ok(Volume::open_at(data_dir.disk.clone(), volume_config, replay_point.as_ref(), &applied_seq)?)
+    Ok(Volume::open_at(data_dir.disk.clone(), volume_config, replay_point.as_ref(), &applied_seq_of)?)
 }
 
 fn log_recovery(recovered: &Recovered) {
-    let replayed: usize = recovered.shards.values().map(|shard| shard.frames.len()).sum();
+    let replayed_frame_count: usize = recovered.shards.values().map(|shard| shard.frames.len()).sum();
     tracing::info!(
         files_passed = recovered.files_skipped,
         rounds = recovered.intact_rounds,
         shards = recovered.shards.len(),
-        replayed,
+        replayed_frame_count,
         "recovered"
     );
     for damage in &recovered.damage {

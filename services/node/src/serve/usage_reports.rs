@@ -1,17 +1,17 @@
-//! Saves the usage reports that no second region had stored when the node stopped, so that the next start can send
-//! them.
+//! Saves the usage reports that were not yet mirrored to another region when the node stopped, so that the next start
+//! can send them again.
 //!
 //! ```text
 //! "MERUSAGE" | version: u32 | for each report, the oldest first: length: u32 | UsageFrame        (little endian)
 //! ```
 //!
-//! After an error, that usage is not billed, and reconciliation names the node. An unreadable file is never modified,
-//! because the release that wrote it may be reinstalled.
+//! If saving or loading fails, the usage is not billed, and billing reconciliation reports this node. An unreadable
+//! file is never modified, because the release that wrote it may be reinstalled.
 
 use std::io;
 use std::path::Path;
 
-use meridian_files::{ReadAccess, replace};
+use meridian_files::{ReadAccess, replace_atomically};
 
 const FILE: &str = "usage-reports";
 const FILE_MAGIC: &[u8] = b"MERUSAGE";
@@ -44,7 +44,7 @@ pub(super) fn save(dir: &Path, reports: &[u8]) -> io::Result<()> {
         return if previous_reports.is_empty() { Ok(()) } else { std::fs::remove_file(path) };
     }
     let bytes = [FILE_MAGIC, &FORMAT_VERSION.to_le_bytes()[..], reports].concat();
-    replace(&path, &bytes[..], ReadAccess::Owner)
+    replace_atomically(&path, &bytes[..], ReadAccess::Owner)
 }
 
 #[cfg(test)]

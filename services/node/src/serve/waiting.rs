@@ -53,8 +53,8 @@ impl WaitReason {
         tokio::time::sleep(config.cluster.founding_delay.get() + CLIENT_REJECT_DELAY).await;
         match clone_listener(listener) {
             Ok(listener) => {
-                let slots = ConnectionSlots::new(config.limits.connections);
-                let incoming = accept(listener, "client", slots, metrics);
+                let connection_slots = ConnectionSlots::new(config.limits.connections);
+                let incoming = accept(listener, "client", connection_slots, metrics);
                 let max_connection_age = config.tls.connection_age.into();
                 let http_limits = HttpLimits {
                     flow_window_bytes: 128 * 1024,

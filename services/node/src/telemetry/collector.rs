@@ -56,15 +56,16 @@ pub(super) fn build_exporter(
 
 /// Builds the dialer for the collector, with TLS if its URL is `https://`.
 fn build_dialer(address: &Uri, ca: Option<PathBuf>, timeout: Duration) -> Result<HttpDialer, String> {
-    let files = TlsFiles { ca, ..TlsFiles::default() };
+    let tls_files = TlsFiles { ca, ..TlsFiles::default() };
     let is_encrypted = address.scheme_str() == Some("https");
-    let tls = is_encrypted.then(|| ClientTls::read(files)).transpose().map_err(|error| error.to_string())?;
+    let tls =
+        is_encrypted.then(|| ClientTls::read(tls_files)).transpose().map_err(|error| error.to_string())?;
     Ok(HttpDialer::new(tls, timeout))
 }
 
 #[cfg(test)]
 mod tests {
-    use meridian_tls::{Audience, Authority, ServerTls, Subject, Validity};
+    use meridian_tls::{CertificateAuthority, CertificateSubject, ListenerAudience, ServerTls, Validity};
     use opentelemetry_sdk::trace::SpanExporter as _;
     use tokio::io::AsyncReadExt as _;
     use tokio::net::TcpListener;
@@ -74,16 +75,16 @@ mod tests {
     /// The first bytes that a TLS collector receives, or `None` if the handshake fails.
     async fn first_bytes_received(protocol: OtlpProtocol, trusts_server_ca: bool) -> Option<String> {
         let dir = tempfile::tempdir().unwrap();
-        let hour = || Validity::lasting(Duration::from_secs(3600));
+        let one_hour_validity = || Validity::lasting(Duration::from_secs(3600));
         let [(server_files, ca), (_, other_ca)] = ["own", "other"].map(|name| {
-            let authority = Authority::new("test", hour()).unwrap();
-            let subject = Subject::Server(vec!["127.0.0.1".to_owned()]);
+            let authority = CertificateAuthority::new("test", one_hour_validity()).unwrap();
+            let subject = CertificateSubject::Server(vec!["127.0.0.1".to_owned()]);
             let ca = dir.path().join(name).with_extension("ca");
             std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
-            (authority.issue(&subject, hour()).unwrap().write(dir.path(), name).unwrap(), ca)
+            (authority.issue(&subject, one_hour_validity()).unwrap().write(dir.path(), name).unwrap(), ca)
         });
         let ca = Some(if trusts_server_ca { ca } else { other_ca });
-        let server = ServerTls::read(Audience::Clients, server_files, false).unwrap();
+        let server = ServerTls::read(ListenerAudience::Clients, server_files, false).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Some(format!("https://{}", listener.local_addr().unwrap()));
         let section = TelemetrySection { endpoint, protocol, ..TelemetrySection::default() };

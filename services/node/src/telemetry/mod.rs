@@ -40,10 +40,10 @@ const SPAN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Applies the `OTEL_…` environment variables to the configuration.
 pub fn apply_env_overrides(config: NodeConfig) -> NodeConfig {
     // Warn only if tracing was requested, because otherwise the `OTEL_…` variables are meant for other programs.
-    let is_requested = config.telemetry.traces
+    let is_tracing_requested = config.telemetry.traces
         || std::env::var("OTEL_TRACES_EXPORTER").is_ok_and(|name| name.trim() == "otlp");
     let (telemetry, warnings) = config.telemetry.with_env_overrides(|name| std::env::var(name).ok());
-    for reason in warnings.iter().filter(|_| is_requested) {
+    for reason in warnings.iter().filter(|_| is_tracing_requested) {
         tracing::warn!("ignoring an OpenTelemetry environment variable: {reason}");
     }
     NodeConfig { telemetry, ..config }
@@ -89,12 +89,12 @@ impl Telemetry {
     pub async fn stop(self) {
         let Some(TracingPipeline { queue, thread, provider }) = self.0 else { return };
         queue.close();
-        let flush = tokio::task::spawn_blocking(move || {
+        let flush_task = tokio::task::spawn_blocking(move || {
             let _ = thread.join();
             // The exporter has already logged any failure.
             let _ = provider.shutdown_with_timeout(SPAN_FLUSH_TIMEOUT);
         });
-        let _ = tokio::time::timeout(SPAN_FLUSH_TIMEOUT, flush).await;
+        let _ = tokio::time::timeout(SPAN_FLUSH_TIMEOUT, flush_task).await;
     }
 }
 
@@ -158,30 +158,31 @@ struct BatchObserver {
 
 impl BatchObserver {
     fn run(self, steps: StepReceiver) {
-        steps.for_each(|step| self.observe(&step));
+        steps.for_each(|step| self.trace_step(&step));
     }
 
-    fn observe(&self, step: &CompletedStep) {
-        let sampled = sampled_events(step);
-        self.record_latency(step, sampled.first());
-        if sampled.is_empty() {
+    fn trace_step(&self, step: &CompletedStep) {
+        let sampled_batch_events = sampled_events(step);
+        self.record_latency(step, sampled_batch_events.first());
+        if sampled_batch_events.is_empty() {
             return;
         }
-        let span = build_span(step, &sampled, self.lane_names(step.lane));
+        let span = build_span(step, &sampled_batch_events, self.lane_names(step.lane));
         let mut span = self.tracer.build_with_context(span, &Context::new());
         span.end_with_timestamp(step.started_at + step.duration);
     }
 
     fn record_latency(&self, step: &CompletedStep, event: Option<&SampledEvent>) {
         let Some(latency) = step.latency else { return };
-        let trace = event.map(|event| TraceLabel { trace_id: format!("{:032x}", event.context.trace_id) });
-        let timestamp = trace.is_some().then(SystemTime::now);
+        let trace_label =
+            event.map(|event| TraceLabel { trace_id: format!("{:032x}", event.context.trace_id) });
+        let timestamp = trace_label.is_some().then(SystemTime::now);
         let histogram = match step.step {
             Step::Publish => &self.metrics.publish_seconds,
             Step::Deliver => &self.metrics.end_to_end_seconds,
             Step::Commit | Step::Mirror => return,
         };
-        histogram.observe(latency.as_secs_f64(), trace, timestamp);
+        histogram.observe(latency.as_secs_f64(), trace_label, timestamp);
     }
 
     fn lane_names(&self, lane: Lane) -> LaneNames {
@@ -191,8 +192,8 @@ impl BatchObserver {
     }
 }
 
-/// Returns up to `MAX_SPAN_LINKS` sampled events from the step's batch. Decoding errors are ignored, because the
-/// batch's readers report them.
+/// Returns up to `MAX_SPAN_LINKS` events of the batch that their producers marked for tracing. Decoding errors are
+/// ignored, because the batch's readers report them.
 fn sampled_events(step: &CompletedStep) -> Vec<SampledEvent> {
     let is_in_step = |index: u32, time| {
         Offset(step.base_offset.0.saturating_add(index.into())) >= step.from_offset

@@ -1,5 +1,7 @@
-//! The queue of batch steps for the inspection thread, bounded by count and by bytes. When it is full, steps pass
-//! untraced and senders never block.
+//! Queues batches for the thread that inspects them for traced events, once per processing step (publish, commit,
+//! mirror, deliver).
+//!
+//! The queue is bounded by count and by bytes. When it is full, batches go untraced; senders never block.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -40,7 +42,7 @@ impl StepQueue {
         (queue.clone(), StepReceiver { queue, steps })
     }
 
-    /// Closes the queue to new batch steps. Those already queued are still processed.
+    /// Closes the queue. Batches that are already queued are still inspected.
     pub fn close(&self) {
         *self.sender.write() = None;
     }
@@ -50,12 +52,12 @@ impl Traces for StepQueue {
     fn record(&self, step: CompletedStep) -> bool {
         let steps = self.sender.read();
         let Some(steps) = &*steps else { return false };
-        let bytes = step.batch.len();
-        let has_capacity =
-            self.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= MAX_TRACE_QUEUE_BYTES;
+        let batch_bytes = step.batch.len();
+        let has_capacity = self.queued_bytes.fetch_add(batch_bytes, Ordering::Relaxed) + batch_bytes
+            <= MAX_TRACE_QUEUE_BYTES;
         let is_queued = has_capacity && steps.try_send(step).is_ok();
         if !is_queued {
-            self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            self.queued_bytes.fetch_sub(batch_bytes, Ordering::Relaxed);
             self.untraced_batches.fetch_add(1, Ordering::Relaxed);
         }
         is_queued
@@ -63,16 +65,16 @@ impl Traces for StepQueue {
 }
 
 impl StepReceiver {
-    /// Calls `handler` for each step, until the queue is closed and empty.
+    /// Calls `handler` for each queued batch, until the queue is closed and empty.
     pub fn for_each(self, mut handler: impl FnMut(CompletedStep)) {
-        let mut losses = LossReporter::default();
+        let mut loss_reporter = LossReporter::default();
         for step in self.steps {
-            let bytes = step.batch.len();
+            let batch_bytes = step.batch.len();
             handler(step);
-            self.queue.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            let untraced = self.queue.untraced_batches.swap(0, Ordering::Relaxed);
-            if untraced > 0
-                && let Some(batches) = losses.record_loss(untraced, Instant::now())
+            self.queue.queued_bytes.fetch_sub(batch_bytes, Ordering::Relaxed);
+            let untraced_batch_count = self.queue.untraced_batches.swap(0, Ordering::Relaxed);
+            if untraced_batch_count > 0
+                && let Some(batches) = loss_reporter.record_loss(untraced_batch_count, Instant::now())
             {
                 tracing::warn!(
                     batches,
@@ -94,13 +96,13 @@ mod tests {
 
     use super::*;
 
-    fn commit_step(bytes: usize) -> CompletedStep {
+    fn commit_step(batch_bytes: usize) -> CompletedStep {
         CompletedStep {
             step: Step::Commit,
             lane: Lane::default(),
             base_offset: Offset(0),
             event_count: 1,
-            batch: Bytes::from(vec![0; bytes]),
+            batch: Bytes::from(vec![0; batch_bytes]),
             from_offset: Offset(0),
             not_before: None,
             started_at: SystemTime::UNIX_EPOCH,

@@ -1,4 +1,5 @@
-//! Builds the span for a batch's step, following OpenTelemetry's semantic conventions for messaging.
+//! Builds the span for one processing step of a batch (publish, commit, mirror or deliver), following OpenTelemetry's
+//! semantic conventions for messaging.
 
 use meridian_batch::{CompletedStep, SampledEvent, Step, TraceContext};
 use opentelemetry::KeyValue;
@@ -33,17 +34,18 @@ pub(super) fn build_span(step: &CompletedStep, sampled: &[SampledEvent], names: 
         KeyValue::new("meridian.origin", names.origin),
     ];
     attributes.extend(operation_type.map(|kind| KeyValue::new("messaging.operation.type", kind)));
-    let message_id = |event: &SampledEvent| {
+    let message_id_attribute = |event: &SampledEvent| {
         let offset = step.base_offset.plus(event.index.into());
         KeyValue::new("messaging.message.id", format!("{}/{offset}", step.lane))
     };
     if step.event_count > 1 {
         attributes.push(KeyValue::new("messaging.batch.message_count", i64::from(step.event_count)));
     } else {
-        attributes.extend(sampled.first().map(message_id));
+        attributes.extend(sampled.first().map(message_id_attribute));
     }
-    let links =
-        sampled.iter().map(|event| Link::new(span_context(&event.context), vec![message_id(event)], 0));
+    let links = sampled
+        .iter()
+        .map(|event| Link::new(span_context(&event.context), vec![message_id_attribute(event)], 0));
     SpanBuilder::from_name(format!("{operation} {}", names.stream))
         .with_kind(kind)
         .with_start_time(step.started_at)
@@ -87,11 +89,11 @@ mod tests {
             duration,
             latency: None,
         };
-        let event = |index: &u32| SampledEvent {
+        let to_sampled_event = |index: &u32| SampledEvent {
             index: *index,
             context: TraceContext { trace_id: 7, span_id: u64::from(*index) + 1, flags: 1 },
         };
-        let sampled: Vec<_> = sampled.iter().map(event).collect();
+        let sampled: Vec<_> = sampled.iter().map(to_sampled_event).collect();
         build_span(&step, &sampled, LaneNames { stream: "orders".into(), origin: "us".into() })
     }
 

@@ -101,8 +101,8 @@ async fn principal_is_limited_to_its_grants() {
         owner.create_stream(stream, stream_settings(1)).await.unwrap();
     }
     let key = create_service_account(&owner, "billing", &[("publisher", "default/orders")]).await;
-    let billing = client_with_key(&node, &key);
-    let principal = billing.admin().who_am_i().await.unwrap();
+    let billing_client = client_with_key(&node, &key);
+    let principal = billing_client.admin().who_am_i().await.unwrap();
     assert_eq!((principal.principal.as_str(), principal.grants.len()), ("service:billing", 1));
 
     let publish = async |stream: &str| {
@@ -111,7 +111,7 @@ async fn principal_is_limited_to_its_grants() {
     };
     publish("orders").await.unwrap();
     // A publisher first looks up the stream, but the error must suggest the grant for publishing.
-    let error = billing.publisher("secrets", PublisherOptions::default()).await.map(drop).unwrap_err();
+    let error = billing_client.publisher("secrets", PublisherOptions::default()).await.map(drop).unwrap_err();
     let suggested_grant = "`meridian grant create service:billing publisher default/secrets`";
     assert!(error.to_string().contains(suggested_grant), "{error}");
     let denied_error = assert_reason(publish("secrets").await, Reason::PermissionDenied, "another stream");
@@ -122,19 +122,22 @@ async fn principal_is_limited_to_its_grants() {
         missing_stream_error.message,
         "both look alike"
     );
-    let names =
+    let stream_names_of =
         |rows: Vec<v1::Stream>| rows.into_iter().map(|row| row.name.unwrap().stream).collect::<Vec<_>>();
-    assert_eq!(names(billing.admin().list_streams().await.unwrap()), ["orders"]);
-    assert!(billing.admin().get_stream("secrets").await.is_err());
-    assert!(billing.admin().create_grant(grant("service:billing", "owner", "cluster")).await.is_err());
+    assert_eq!(stream_names_of(billing_client.admin().list_streams().await.unwrap()), ["orders"]);
+    assert!(billing_client.admin().get_stream("secrets").await.is_err());
+    assert!(billing_client.admin().create_grant(grant("service:billing", "owner", "cluster")).await.is_err());
 
-    let check = async |admin: &Admin, principal, permission, resource| {
+    let check_access = async |admin: &Admin, principal, permission, resource| {
         admin.check_access(principal, permission, resource).await
     };
-    assert!(check(&billing.admin(), None, "publish", "default/orders").await.unwrap().allowed);
-    let decision = check(&owner, Some("service:billing"), "consume", "default/orders").await.unwrap();
-    assert_eq!((decision.allowed, decision.smallest_role.as_str()), (false, "consumer"));
-    assert!(check(&billing.admin(), Some("user:owner"), "publish", "default/orders").await.is_err());
+    assert!(check_access(&billing_client.admin(), None, "publish", "default/orders").await.unwrap().allowed);
+    let access_decision =
+        check_access(&owner, Some("service:billing"), "consume", "default/orders").await.unwrap();
+    assert_eq!((access_decision.allowed, access_decision.smallest_role.as_str()), (false, "consumer"));
+    assert!(
+        check_access(&billing_client.admin(), Some("user:owner"), "publish", "default/orders").await.is_err()
+    );
 
     // The owner of a tenant has no permissions outside it.
     assert!(owner.create_tenant("shop").await.unwrap() && !owner.create_tenant("shop").await.unwrap());
@@ -225,15 +228,15 @@ async fn revocation_ends_idle_and_busy_streams() {
             "denied" => owner.delete_grant(grant(&principal, "developer", "default/*")).await.unwrap(),
             _ => owner.delete_service_account(&principal).await.unwrap(),
         });
-        let reasons = async {
+        let final_reasons = async {
             tokio::join!(
                 final_error_reason(idle_responses),
                 final_error_reason(busy_responses),
                 final_error_reason(publish_responses)
             )
         };
-        let reasons = tokio::time::timeout(TEST_TIMEOUT, reasons).await.expect("they end");
-        assert_eq!(reasons, (expected, expected, expected), "{name}");
+        let final_reasons = tokio::time::timeout(TEST_TIMEOUT, final_reasons).await.expect("they end");
+        assert_eq!(final_reasons, (expected, expected, expected), "{name}");
         assert!(start.elapsed() < REVOCATION_TIMEOUT, "{name}: {:?}", start.elapsed());
     }
     assert!(!publisher_task.is_finished(), "other clients are unaffected");
@@ -271,13 +274,14 @@ async fn forwarded_calls_keep_caller_permissions() {
             assert!(remote_admin.drain_node(NodeId(1), false).await.is_err());
         }
     }
-    // Nodes may make calls that need no permission on their own behalf, as they do before a region is restored.
+    // A node may make a call without credentials if the call needs no permission. Nodes do this before restoring a
+    // region.
     let peer = format!("http://{}", nodes[1].config.listen.peer);
     let mut peer = ClusterServiceClient::new(Endpoint::from_shared(peer).unwrap().connect_lazy());
     let cluster = nodes[0].config.cluster.uuid.to_string();
     peer.list_shards(peer_request(v1::ListShardsRequest { durable: true }, &cluster)).await.unwrap();
-    let drain = peer_request(v1::DrainNodeRequest { node: 2, undo: false }, &cluster);
-    assert_eq!(api_error(peer.drain_node(drain).await.unwrap_err()).reason, Reason::Unauthenticated);
+    let drain_request = peer_request(v1::DrainNodeRequest { node: 2, undo: false }, &cluster);
+    assert_eq!(api_error(peer.drain_node(drain_request).await.unwrap_err()).reason, Reason::Unauthenticated);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -319,7 +323,7 @@ async fn allows_everything_when_auth_is_disabled() {
 async fn infers_tenant_unless_ambiguous() {
     let node = start_with_auth().await;
     let owner = owner_admin(&node);
-    let list = async |key: &str| {
+    let list_stream_tenants = async |key: &str| {
         let request = with_api_key(v1::ListStreamsRequest::default(), key);
         let streams = node.streams().list_streams(request).await.map_err(api_error)?.into_inner().streams;
         Ok::<_, ApiError>(streams.into_iter().map(|row| row.name.unwrap().tenant).collect::<Vec<_>>())
@@ -336,13 +340,14 @@ async fn infers_tenant_unless_ambiguous() {
         v1::CreateStreamRequest { stream: Some(stream), settings: Some(stream_settings(1)), timeout_ms: 0 };
     node.streams().create_stream(with_api_key(request, &shop_owner)).await.unwrap();
     assert_eq!(
-        (list(&shop_owner).await.unwrap(), tenant(&shop_owner).await.as_str()),
+        (list_stream_tenants(&shop_owner).await.unwrap(), tenant(&shop_owner).await.as_str()),
         (vec!["shop".into()], "shop")
     );
 
     let two_tenant_key =
         create_service_account(&owner, "both", &[("viewer", "shop/*"), ("viewer", "default/orders")]).await;
-    let error = assert_reason(list(&two_tenant_key).await, Reason::InvalidArgument, "which of them");
+    let error =
+        assert_reason(list_stream_tenants(&two_tenant_key).await, Reason::InvalidArgument, "which of them");
     assert!(error.message.ends_with("specify one of default, shop"), "{error}");
     assert_eq!(tenant(&two_tenant_key).await, "");
     assert_eq!(owner.who_am_i().await.unwrap().tenant, "default", "another one changes nothing for it");
@@ -391,18 +396,18 @@ async fn grant_in_other_tenant_keeps_home_tenant() {
 async fn key_last_used_time_reaches_all_regions() {
     let nodes = TestNode::start_regions(&["us", "eu"], |config| config.auth.required = true).await;
     let owner = owner_admin(&nodes[0]);
-    let last_used = async |admin: &Admin, key: &str| {
+    let key_last_used = async |admin: &Admin, key: &str| {
         let id = key.parse::<ApiKey>().unwrap().id().to_string();
         let keys = admin.list_api_keys().await.unwrap();
         keys.into_iter().find(|key| key.id == id).unwrap().last_used_ms
     };
     let owner_api_key = read_api_key(&owner_key::path(&nodes[0].config)).unwrap().reveal();
-    assert!(last_used(&owner, &owner_api_key).await > 0, "it is used for this very call");
+    assert!(key_last_used(&owner, &owner_api_key).await > 0, "it is used for this very call");
     let key = create_service_account(&owner, "billing", &[("owner", "cluster")]).await;
-    assert_eq!(last_used(&owner, &key).await, 0);
+    assert_eq!(key_last_used(&owner, &key).await, 0);
     let remote_admin = client_with_key(&nodes[1], &key).admin();
-    assert!(last_used(&remote_admin, &key).await > 0);
-    wait_until("the other region knows", async || last_used(&owner, &key).await > 0).await;
+    assert!(key_last_used(&remote_admin, &key).await > 0);
+    wait_until("the other region knows", async || key_last_used(&owner, &key).await > 0).await;
 }
 
 /// Sends a GET request to the admin listener, and returns the status and body.
@@ -414,9 +419,9 @@ pub async fn http_get(
     let key = key.map(|key| format!("authorization: Bearer {key}\r\n")).unwrap_or_default();
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n{key}connection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await.unwrap();
-    let (head, body) = text.split_once("\r\n\r\n").unwrap();
+    let mut response_text = String::new();
+    stream.read_to_string(&mut response_text).await.unwrap();
+    let (head, body) = response_text.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 

@@ -39,20 +39,20 @@ impl IdempotentProducer<'_> {
     async fn publish(&self, sequence: i32, events: &[v1::Event]) -> Result<Vec<(u32, u64)>, ApiError> {
         let producer = Some(v1::Producer { id: self.id, epoch: 0, sequence });
         let request = v1::PublishRequest { producer, ..publish_request("a", events.to_vec()) };
-        let location = |result: &v1::EventResult| {
+        let partition_and_offset = |result: &v1::EventResult| {
             let position = position(result).expect("a batch is never partly rejected").clone();
             (position.lane.unwrap().partition, position.offset)
         };
-        Ok(self.node.publish(request).await?.iter().map(location).collect())
+        Ok(self.node.publish(request).await?.iter().map(partition_and_offset).collect())
     }
 }
 
 async fn total_events(node: &TestNode, partitions: u32) -> u64 {
-    let mut total = 0;
+    let mut event_count = 0;
     for partition in 0..partitions {
-        total += node.end_offset("a", partition).await;
+        event_count += node.end_offset("a", partition).await;
     }
-    total
+    event_count
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,13 +67,13 @@ async fn deduplicates_retries_across_partition_increases() {
             && partition_among(2) != partition_among(12)
     };
     let key = (0..).map(|n| format!("key{n}")).find(always_changes_partition).unwrap();
-    let payment = [keyed_event(&key, "pay")];
+    let payment_events = [keyed_event(&key, "pay")];
     let client = IdempotentProducer { node: &node, id };
-    let first_result = client.publish(0, &payment).await.unwrap();
-    let second_result = client.publish(1, &payment).await.unwrap();
+    let first_result = client.publish(0, &payment_events).await.unwrap();
+    let second_result = client.publish(1, &payment_events).await.unwrap();
     increase_partitions(&node, "a", 5).await;
-    assert_eq!(client.publish(1, &payment).await.unwrap(), second_result);
-    let third_result = client.publish(2, &payment).await.unwrap();
+    assert_eq!(client.publish(1, &payment_events).await.unwrap(), second_result);
+    let third_result = client.publish(2, &payment_events).await.unwrap();
     assert_eq!(third_result, [(partition_for_key(key.as_bytes(), 5).0, 0)]);
     increase_partitions(&node, "a", 12).await;
     node.request_stop();
@@ -81,13 +81,13 @@ async fn deduplicates_retries_across_partition_increases() {
     node.restart().await;
     let client = IdempotentProducer { node: &node, id };
     for (sequence, location) in [(0, &first_result), (1, &second_result), (2, &third_result)] {
-        assert_eq!(client.publish(sequence, &payment).await.unwrap(), *location);
+        assert_eq!(client.publish(sequence, &payment_events).await.unwrap(), *location);
     }
-    let fourth_result = client.publish(3, &payment).await.unwrap();
+    let fourth_result = client.publish(3, &payment_events).await.unwrap();
     assert_eq!(fourth_result, [(partition_for_key(key.as_bytes(), 12).0, 0)]);
-    assert_eq!(client.publish(3, &payment).await.unwrap(), fourth_result);
+    assert_eq!(client.publish(3, &payment_events).await.unwrap(), fourth_result);
     assert_eq!(total_events(&node, 12).await, 4);
-    assert_reason(client.publish(9, &payment).await, Reason::OutOfSequence, "a hole");
+    assert_reason(client.publish(9, &payment_events).await, Reason::OutOfSequence, "a hole");
 }
 
 /// Simulates a client that computes partitions itself, and numbers each partition's events from 0.
@@ -187,8 +187,8 @@ async fn create_backlog(node: &TestNode, partition_counts: &[u32]) -> (meridian_
     (client, partition_counts.len() * PUBLISHES_PER_PARTITION_COUNT * KEY_COUNT)
 }
 
-async fn increase_and_publish(node: &TestNode, step: usize, count: u32) {
-    increase_partitions(node, "a", count).await;
+async fn increase_and_publish(node: &TestNode, step: usize, partition_count: u32) {
+    increase_partitions(node, "a", partition_count).await;
     // Sleep so that timestamps differ, because events in different lanes are ordered only by the clock.
     tokio::time::sleep(Duration::from_millis(5)).await;
     for round in step * PUBLISHES_PER_PARTITION_COUNT..(step + 1) * PUBLISHES_PER_PARTITION_COUNT {
@@ -262,10 +262,11 @@ async fn added_partition_is_readable_on_its_own() {
 async fn group_spreads_new_partitions_after_committing_backlog() {
     let node = TestNode::start().await;
     let (client, events) = create_backlog(&node, &[1, 2]).await;
-    let join =
+    let join_group =
         async || client.group_consumer("a", "g", GroupOptions::default().manual_commit()).await.unwrap();
-    let (mut first_member, second_member) = (join().await, join().await);
-    // Without the backlog, the coordinator would consider the partition increase complete by now.
+    let (mut first_member, second_member) = (join_group().await, join_group().await);
+    // Wait long enough for the coordinator to assign the new partition, which it must not do while older events are
+    // uncommitted.
     tokio::time::sleep(Duration::from_millis(3500)).await;
     let mut order_checker = KeyOrderChecker::default();
     for _ in 0..events {
@@ -301,8 +302,8 @@ async fn running_group_preserves_key_order_and_rebalances() {
     let node = TestNode::start().await;
     let (client, events_per_step) = create_backlog(&node, &[4]).await;
     let options = || GroupOptions::default().commit_every(Duration::from_millis(100));
-    let join = async || client.group_consumer("a", "g", options()).await.unwrap();
-    let (mut fast_member, mut slow_member) = (join().await, join().await);
+    let join_group = async || client.group_consumer("a", "g", options()).await.unwrap();
+    let (mut fast_member, mut slow_member) = (join_group().await, join_group().await);
     let order_checker = Mutex::new(KeyOrderChecker::default());
     let initial_consumption = async {
         tokio::join!(
@@ -314,14 +315,14 @@ async fn running_group_preserves_key_order_and_rebalances() {
 
     // Only the fast member reads while partitions are added. It must not get a key whose earlier events the slow
     // member has not read.
-    let publish = async {
+    let add_partitions_and_publish = async {
         for (step, count) in [(1, 4), (2, 6), (3, 8), (4, 9)] {
             increase_and_publish(&node, step, count).await;
         }
     };
     tokio::select! {
         () = consume_until(&mut fast_member, &order_checker, usize::MAX, &[]) => {}
-        () = publish => {}
+        () = add_partitions_and_publish => {}
     }
 
     let expected_events = 5 * events_per_step;

@@ -78,40 +78,41 @@ async fn records_every_change_before_and_after() {
     let node = start_with_auth().await;
     let key = read_owner_key(&node);
     let owner = OwnerClient { node: &node, key: &key };
-    let orders = || Some(stream_ref("orders"));
+    let orders_stream_ref = || Some(stream_ref("orders"));
     let settings = |partitions| Some(stream_settings(partitions));
-    let create_request = v1::CreateStreamRequest { stream: orders(), settings: settings(1), timeout_ms: 0 };
+    let create_request =
+        v1::CreateStreamRequest { stream: orders_stream_ref(), settings: settings(1), timeout_ms: 0 };
     let mut with_request_id = with_api_key(create_request, &key);
     with_request_id.metadata_mut().insert(REQUEST_ID_KEY, "from-my-gateway/7".parse().unwrap());
     let response = call(&node, "StreamService/CreateStream", with_request_id).await.unwrap();
     assert_eq!(response.metadata().get(REQUEST_ID_KEY).unwrap(), "from-my-gateway/7");
     let update_request = v1::UpdateStreamRequest {
-        stream: orders(),
+        stream: orders_stream_ref(),
         settings: settings(2),
         expected_version: 9,
         has_region_retention: true,
         has_min_regions: true,
     };
     let error = owner.call("StreamService/UpdateStream", update_request).await.unwrap_err();
-    let delete_request = v1::DeleteStreamRequest { stream: orders(), timeout_ms: 0, stream_id: 0 };
+    let delete_request = v1::DeleteStreamRequest { stream: orders_stream_ref(), timeout_ms: 0, stream_id: 0 };
     owner.call("StreamService/DeleteStream", delete_request).await.unwrap();
     let billing = || "service:billing".to_owned();
-    let account = v1::CreateServiceAccountRequest {
+    let create_account_request = v1::CreateServiceAccountRequest {
         name: billing(),
         description: "sends invoices".into(),
         has_description: true,
     };
-    owner.call("AccessService/CreateServiceAccount", account).await.unwrap();
-    let home = v1::HomeTenant { principal: billing(), tenant: "default".into(), automatic: false };
+    owner.call("AccessService/CreateServiceAccount", create_account_request).await.unwrap();
+    let home_tenant = v1::HomeTenant { principal: billing(), tenant: "default".into(), automatic: false };
     owner
-        .call("AccessService/SetHomeTenant", v1::SetHomeTenantRequest { home_tenant: Some(home) })
+        .call("AccessService/SetHomeTenant", v1::SetHomeTenantRequest { home_tenant: Some(home_tenant) })
         .await
         .unwrap();
     let viewer_grant = || Some(grant("service:billing", "viewer", "default/*"));
     owner.call("AccessService/CreateGrant", v1::CreateGrantRequest { grant: viewer_grant() }).await.unwrap();
     owner.call("AccessService/DeleteGrant", v1::DeleteGrantRequest { grant: viewer_grant() }).await.unwrap();
-    let new_key = v1::CreateApiKeyRequest { principal: billing(), expires_at_ms: 0 };
-    owner.call("AccessService/CreateApiKey", new_key).await.unwrap();
+    let create_key_request = v1::CreateApiKeyRequest { principal: billing(), expires_at_ms: 0 };
+    owner.call("AccessService/CreateApiKey", create_key_request).await.unwrap();
     // The results do not matter, because every authorized request is audited.
     let _ = owner.call("AccessService/RevokeApiKey", v1::RevokeApiKeyRequest { id: "0".repeat(16) }).await;
     let _ = owner
@@ -119,12 +120,12 @@ async fn records_every_change_before_and_after() {
         .await;
     let _ = owner.call("AccessService/CreateTenant", v1::CreateTenantRequest { name: "shop".into() }).await;
     let _ = owner.call("AccessService/DeleteTenant", v1::DeleteTenantRequest { name: "shop".into() }).await;
-    let trim_request = v1::TrimStreamRequest { stream: orders(), ..Default::default() };
+    let trim_request = v1::TrimStreamRequest { stream: orders_stream_ref(), ..Default::default() };
     let _ = owner.call("StreamService/TrimStream", trim_request).await;
     let settle_request =
         v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 77, ..Default::default() };
     let _ = owner.call("StreamService/SettleDeletion", settle_request).await;
-    let (stream, group) = (orders(), "billing".to_owned());
+    let (stream, group) = (orders_stream_ref(), "billing".to_owned());
     let create_request =
         v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
     let _ = owner.call("GroupService/CreateGroup", create_request).await;
@@ -151,7 +152,7 @@ async fn records_every_change_before_and_after() {
     let _ = owner.call("QueueService/Redrive", redrive_request).await;
     let _ = owner.call("ClusterService/AddNode", v1::AddNodeRequest { node: 2, ..Default::default() }).await;
     let _ = owner.call("ClusterService/DrainNode", v1::DrainNodeRequest { node: 9, undo: true }).await;
-    let skip_request = v1::SkipTransactionsRequest { stream: orders(), ..Default::default() };
+    let skip_request = v1::SkipTransactionsRequest { stream: orders_stream_ref(), ..Default::default() };
     let _ = owner.call("ClusterService/SkipTransactions", skip_request).await;
     let _ = owner.call("ClusterService/RemoveNode", v1::RemoveNodeRequest { node: 9 }).await;
     let origin = Some(v1::Origin { region: 1, incarnation: 1 });
@@ -179,10 +180,10 @@ async fn records_every_change_before_and_after() {
         assert_eq!(audited_calls, mutating_calls, "{stage:?}");
     }
 
-    let create = "StreamService.CreateStream";
+    let create_call_name = "StreamService.CreateStream";
     let (requested_event, completed_event) = (
-        find_event(&events, create, AuditStage::Requested),
-        find_event(&events, create, AuditStage::Completed),
+        find_event(&events, create_call_name, AuditStage::Requested),
+        find_event(&events, create_call_name, AuditStage::Completed),
     );
     assert_eq!(
         (requested_event.principal.as_deref(), requested_event.on.as_deref()),
@@ -198,17 +199,17 @@ async fn records_every_change_before_and_after() {
         (requested_event.request_id.as_deref(), &requested_event.outcome),
         (Some("from-my-gateway/7"), &None)
     );
-    let normalised = AuditEvent {
+    let normalised_event = AuditEvent {
         stage: AuditStage::Requested,
         time_ms: requested_event.time_ms,
         outcome: None,
         ..completed_event.clone()
     };
-    assert_eq!((normalised, completed_event.outcome.as_deref()), (requested_event.clone(), Some("OK")));
+    assert_eq!((normalised_event, completed_event.outcome.as_deref()), (requested_event.clone(), Some("OK")));
 
-    let update = find_event(&events, "StreamService.UpdateStream", AuditStage::Completed);
-    assert_eq!(update.outcome.as_deref(), Some("VERSION_CONFLICT"));
-    assert_eq!(update.request_id.as_deref(), api_error(error).request_id(), "the caller got it too");
+    let update_event = find_event(&events, "StreamService.UpdateStream", AuditStage::Completed);
+    assert_eq!(update_event.outcome.as_deref(), Some("VERSION_CONFLICT"));
+    assert_eq!(update_event.request_id.as_deref(), api_error(error).request_id(), "the caller got it too");
     let first_event = &events[0];
     assert_eq!(
         (first_event.principal.as_deref(), first_event.on.as_deref()),
@@ -232,31 +233,35 @@ async fn records_key_creation_and_revocation() {
     }
 
     let events = read_audit_log(&node, &key).await.unwrap();
-    let completed = |call: &str| -> Vec<_> {
+    let completed_events_of = |call: &str| -> Vec<_> {
         let matching_events = events.iter().filter(|event| event.call.as_deref() == Some(call));
         let completed_events = matching_events.filter(|event| event.stage == AuditStage::Completed).cloned();
         completed_events.map(|event| (event.on.unwrap(), event.details, event.outcome.unwrap())).collect()
     };
-    let expected =
+    let expected_entry =
         |resource: &str, details, outcome: &str| (resource.to_owned(), details, outcome.to_owned());
     assert_eq!(
-        completed("AccessService.CreateApiKey"),
-        [expected(billing, json!({ "new_api_key": id }), "OK")]
+        completed_events_of("AccessService.CreateApiKey"),
+        [expected_entry(billing, json!({ "new_api_key": id }), "OK")]
     );
-    let requested = find_event(&events, "AccessService.CreateApiKey", AuditStage::Requested);
-    assert_eq!(requested.details, json!({ "new_api_key": id }), "also where the node dies before it is done");
+    let requested_event = find_event(&events, "AccessService.CreateApiKey", AuditStage::Requested);
+    assert_eq!(
+        requested_event.details,
+        json!({ "new_api_key": id }),
+        "also where the node dies before it is done"
+    );
     let resource = format!("API key {id}");
     assert_eq!(
-        completed("AccessService.RevokeApiKey"),
+        completed_events_of("AccessService.RevokeApiKey"),
         [
-            expected(&format!("API key mk_{id}_…"), json!(null), "INVALID_ARGUMENT"),
-            expected(&resource, json!({ "principal": billing }), "OK"),
-            expected(&resource, json!(null), "UNCHANGED"),
+            expected_entry(&format!("API key mk_{id}_…"), json!(null), "INVALID_ARGUMENT"),
+            expected_entry(&resource, json!({ "principal": billing }), "OK"),
+            expected_entry(&resource, json!(null), "UNCHANGED"),
         ]
     );
     assert_eq!(
-        completed("AccessService.DeleteServiceAccount"),
-        [expected(billing, json!(null), "OK"), expected(billing, json!(null), "UNCHANGED")]
+        completed_events_of("AccessService.DeleteServiceAccount"),
+        [expected_entry(billing, json!(null), "OK"), expected_entry(billing, json!(null), "UNCHANGED")]
     );
 }
 
@@ -264,34 +269,34 @@ async fn records_key_creation_and_revocation() {
 async fn audit_stream_is_read_only_and_needs_permission() {
     let node = start_with_auth().await;
     let owner = owner_admin(&node);
-    let system = system_client(&node, &read_owner_key(&node)).admin();
+    let system_admin = system_client(&node, &read_owner_key(&node)).admin();
     let message = |error: meridian_sdk::SdkError| error.to_string();
-    let streams = system.list_streams().await.unwrap();
+    let streams = system_admin.list_streams().await.unwrap();
     assert_eq!(
         streams.iter().map(|row| row.name.clone().unwrap().stream).collect::<Vec<_>>(),
         [AUDIT_STREAM]
     );
     assert!(
-        message(system.create_stream("more", stream_settings(1)).await.unwrap_err())
+        message(system_admin.create_stream("more", stream_settings(1)).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
     assert!(
-        message(system.update_stream(AUDIT_STREAM, stream_settings(2), 0).await.unwrap_err())
+        message(system_admin.update_stream(AUDIT_STREAM, stream_settings(2), 0).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
     assert!(
-        message(system.delete_stream(AUDIT_STREAM).await.unwrap_err())
+        message(system_admin.delete_stream(AUDIT_STREAM).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
     assert!(message(owner.delete_tenant("system").await.unwrap_err()).contains("reserved for the cluster"));
     let stream = Some(v1::StreamRef { tenant: "system".into(), stream: AUDIT_STREAM.into() });
     let forged_request = v1::PublishRequest { stream, events: vec![value_event("{}")], ..Default::default() };
-    let publish = node.events().publish(with_api_key(forged_request, &read_owner_key(&node))).await;
-    assert_eq!(api_error(publish.unwrap_err()).reason, Reason::PermissionDenied);
+    let publish_result = node.events().publish(with_api_key(forged_request, &read_owner_key(&node))).await;
+    assert_eq!(api_error(publish_result.unwrap_err()).reason, Reason::PermissionDenied);
 
-    let developer = create_service_account(&owner, "developer", &[("developer", "cluster")]).await;
-    let denial = read_audit_log(&node, &developer).await.unwrap_err().to_string();
-    assert!(denial.contains("service:developer auditor system/audit"), "{denial}");
+    let developer_key = create_service_account(&owner, "developer", &[("developer", "cluster")]).await;
+    let denial_message = read_audit_log(&node, &developer_key).await.unwrap_err().to_string();
+    assert!(denial_message.contains("service:developer auditor system/audit"), "{denial_message}");
     for (name, role, resource) in [("siem", "auditor", "system/audit"), ("keeper", "operator", "cluster")] {
         let key = create_service_account(&owner, name, &[(role, resource)]).await;
         assert!(!read_audit_log(&node, &key).await.unwrap().is_empty(), "{name}");
@@ -346,31 +351,31 @@ async fn records_and_aggregates_rejections() {
     let drain_request = with_api_key(v1::DrainNodeRequest { node: 1, undo: true }, &ungranted_key);
     call(&node, "ClusterService/DrainNode", drain_request).await.unwrap_err();
 
-    let rejections = async |node: &TestNode| -> Vec<AuditEvent> {
+    let read_rejections = async |node: &TestNode| -> Vec<AuditEvent> {
         let events = read_audit_log(node, &owners_key).await.unwrap();
         events.into_iter().filter(|event| event.stage == AuditStage::Refused).collect()
     };
-    wait_until("the first of each kind is there", async || rejections(&node).await.len() >= 4).await;
+    wait_until("the first of each kind is there", async || read_rejections(&node).await.len() >= 4).await;
     // Restart the node, because stopping flushes the pending rejection counts.
     node.request_stop();
     node.wait_stopped().await;
     node.restart().await;
-    let events = rejections(&node).await;
+    let events = read_rejections(&node).await;
     // The nodes' own reachability checks must not add rejections.
     assert!(events.len() <= 6, "{events:#?}");
-    let count = |principal: Option<&str>, call: &str| -> u64 {
+    let count_events = |principal: Option<&str>, call: &str| -> u64 {
         let matching_events = events.iter().filter(|event| event.principal.as_deref() == principal);
         matching_events.filter(|event| event.call.as_deref() == Some(call)).map(|event| event.count).sum()
     };
-    assert_eq!(count(None, "StreamService.DeleteStream"), REJECTED_ATTEMPTS);
-    assert_eq!(count(Some("service:stranger"), "StreamService.DeleteStream"), REJECTED_ATTEMPTS);
-    assert_eq!(count(Some("service:stranger"), "EventService.PublishBatches"), 1);
-    assert_eq!(count(Some("service:stranger"), "ClusterService.DrainNode"), 1);
+    assert_eq!(count_events(None, "StreamService.DeleteStream"), REJECTED_ATTEMPTS);
+    assert_eq!(count_events(Some("service:stranger"), "StreamService.DeleteStream"), REJECTED_ATTEMPTS);
+    assert_eq!(count_events(Some("service:stranger"), "EventService.PublishBatches"), 1);
+    assert_eq!(count_events(Some("service:stranger"), "ClusterService.DrainNode"), 1);
     let is_publish_batches =
         |event: &&AuditEvent| event.call.as_deref() == Some("EventService.PublishBatches");
-    let denial = events.iter().find(is_publish_batches).unwrap();
+    let denial_event = events.iter().find(is_publish_batches).unwrap();
     assert_eq!(
-        (denial.on.as_deref(), denial.outcome.as_deref()),
+        (denial_event.on.as_deref(), denial_event.outcome.as_deref()),
         (Some("default/secrets"), Some("PERMISSION_DENIED"))
     );
     assert!(owner.get_stream("secrets").await.is_ok());
@@ -392,8 +397,9 @@ async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
     let (key, owner) = (read_owner_key(&node), owner_admin(&node));
     owner.create_stream("busy", stream_settings(1)).await.unwrap();
     let writer_key = create_service_account(&owner, "writer", &[("publisher", "default/busy")]).await;
-    // The large write blocks the stalled writer thread, and small writes queue behind it.
-    let stall = node.disk_staller.stall();
+    // Stall the disk and block the volume's writer thread with a large write, so that small audit writes queue behind
+    // it.
+    let stall_guard = node.disk_staller.stall();
     let large_request = publish_request("busy", vec![value_event(&"x".repeat(100_000))]);
     let mut events = node.events();
     let blocked_publish =
@@ -412,19 +418,20 @@ async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
     assert_eq!(replication_factor(&node, &key).await, replication_before, "it was not done");
 
     assert!(node.admin_request("POST", "/raft/start").await.contains("started"));
-    drop(stall);
+    drop(stall_guard);
     blocked_publish.await.unwrap().unwrap();
-    // The request appears twice: once from the region's delayed write, and once through the catalog.
+    // The request is audited twice: once by the write that the stalled disk delayed, and once by the fallback copy
+    // buffered in the catalog.
     wait_until("what the catalog kept is published", async || {
         let events = read_audit_log(&node, &key).await.unwrap();
-        let count = |resource: &str, stage: AuditStage| {
+        let count_events = |resource: &str, stage: AuditStage| {
             let is_match =
                 |event: &&AuditEvent| event.on.as_deref() == Some(resource) && event.stage == stage;
             events.iter().filter(is_match).count()
         };
-        count("default/repaired", AuditStage::Requested) >= 2
-            && count("default/repaired", AuditStage::Completed) >= 1
-            && count("region us", AuditStage::Refused) == 1
+        count_events("default/repaired", AuditStage::Requested) >= 2
+            && count_events("default/repaired", AuditStage::Completed) >= 1
+            && count_events("region us", AuditStage::Refused) == 1
     })
     .await;
 }
@@ -439,9 +446,9 @@ async fn all_regions_have_same_audit_log() {
         admin(node).create_stream(stream, stream_settings(1)).await.unwrap();
     }
     // A forwarded call is recorded once, by the node that first received it.
-    let remote = admin(&nodes[0]).at([NodeId(2)]);
-    let _ = remote.drain_node(NodeId(2), true).await;
-    let _ = remote.set_replication(1).await;
+    let remote_admin = admin(&nodes[0]).at([NodeId(2)]);
+    let _ = remote_admin.drain_node(NodeId(2), true).await;
+    let _ = remote_admin.set_replication(1).await;
     let is_complete = |events: &[AuditEvent]| {
         let stages_of = |resource: &str| {
             let matching_events = events.iter().filter(|event| event.on.as_deref() == Some(resource));
@@ -460,9 +467,9 @@ async fn all_regions_have_same_audit_log() {
         .await;
     }
     wait_until("the copies agree", async || {
-        let copies = [("us", &nodes[0]), ("eu", &nodes[1])]
+        let region_copies = [("us", &nodes[0]), ("eu", &nodes[1])]
             .map(|(region, node)| RemoteCopy::new(region, AUDIT_STREAM, &system_client(node, &key)));
-        let report = verify(AUDIT_STREAM, &copies).await;
+        let report = verify(AUDIT_STREAM, &region_copies).await;
         report.agree && report.lanes.len() == 2
     })
     .await;
@@ -482,7 +489,7 @@ async fn records_admin_listener_rejections() {
         let stream = tokio::net::TcpStream::connect(node.config.listen.admin).await.unwrap();
         assert_eq!(http_get(stream, "/metrics", key).await.0, status);
     }
-    let rejections = async || {
+    let read_rejections = async || {
         let mut events = read_audit_log(&node, &read_owner_key(&node)).await.unwrap();
         events.retain(|event| event.call.as_deref() == Some("/metrics") && event.from.is_some());
         events.into_iter().map(|event| (event.principal, event.outcome.unwrap())).collect::<BTreeSet<_>>()
@@ -491,5 +498,5 @@ async fn records_admin_listener_rejections() {
         (None, "UNAUTHENTICATED".to_owned()),
         (Some("service:billing".to_owned()), "PERMISSION_DENIED".to_owned()),
     ]);
-    wait_until("both refusals are recorded", async || rejections().await == expected).await;
+    wait_until("both refusals are recorded", async || read_rejections().await == expected).await;
 }

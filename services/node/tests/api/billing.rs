@@ -213,19 +213,23 @@ async fn seals_verifies_and_credits_invoice() {
         rpc!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line: 99 });
     assert_reason(missing_line_result, Reason::BillingNotFound, "no such line");
 
-    let credit = async |amount: &str| {
+    let issue_credit_note = async |amount: &str| {
         let (invoice, amount, reason) = (summary.number.clone(), amount.into(), "an outage".into());
         rpc!(caller, create_credit_note, CreateCreditNoteRequest { invoice, amount, reason })
     };
     for created in [true, false] {
-        let response = credit("1.00").await.unwrap();
-        let note = response.credit_note.unwrap();
+        let response = issue_credit_note("1.00").await.unwrap();
+        let credit_note = response.credit_note.unwrap();
         assert_eq!(
-            (response.created, note.number.as_str(), note.total.as_str()),
+            (response.created, credit_note.number.as_str(), credit_note.total.as_str()),
             (created, "CN-000001", "-1.00")
         );
     }
-    assert_reason(credit(&sealed_invoice.total).await, Reason::InvalidArgument, "more than is left");
+    assert_reason(
+        issue_credit_note(&sealed_invoice.total).await,
+        Reason::InvalidArgument,
+        "more than is left",
+    );
     assert_eq!(rpc!(caller, get_invoice, GetInvoiceRequest { invoice }).unwrap().credit_notes.len(), 1);
     let first = rpc!(caller, list_invoices, ListInvoicesRequest { page_size: 1 }).unwrap();
     let second_page =
@@ -296,7 +300,7 @@ async fn does_not_seal_unmirrored_usage() {
             rpc!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") }).unwrap();
         response.invoice.unwrap().cut.unwrap().lanes.iter().map(|lane| lane.end).sum::<u64>()
     };
-    // Wait for two increases, because the first may come from the stopped region's last usage frames.
+    // Wait for the usage stream to grow twice, because the first growth may be the stopped region's last events.
     for _ in 0..2 {
         let frames_before = frames().await;
         wait_until("us writes usage", async || frames().await > frames_before).await;
@@ -540,13 +544,13 @@ async fn rejects_invalid_billing_requests_with_reason() {
         PutRateCardRequest { name: "tried".into(), text: RATE_CARD.into(), dry_run: true }
     );
     assert!(dry_run.unwrap().changed);
-    let delete =
+    let delete_card =
         async |name: &str| rpc!(caller, delete_rate_card, DeleteRateCardRequest { name: name.into() });
     assert_eq!(
-        (delete("tried").await.unwrap().deleted, delete("long").await.unwrap().deleted),
+        (delete_card("tried").await.unwrap().deleted, delete_card("long").await.unwrap().deleted),
         (false, true)
     );
-    assert_reason(delete("list").await, CatalogRefused, "a card that somebody has");
+    assert_reason(delete_card("list").await, CatalogRefused, "a card that somebody has");
 
     for (month, expected) in
         [("2999-01", "has not started"), ("2001-01", "not metered in"), ("May", "invalid month")]

@@ -36,32 +36,32 @@ impl TestCluster {
         }
     }
 
-    /// The client, peer and admin addresses of slot 1, 2 or 3.
+    /// The client, peer and admin addresses in the port set `slot`, which is 1, 2 or 3.
     fn addresses(&self, slot: usize) -> [String; 3] {
         [0, 1, 2].map(|listener| format!("127.0.0.1:{}", self.ports[3 * (slot - 1) + listener]))
     }
 
     /// Creates node `id` at the addresses of `slot`, with a freshly formatted disk.
     fn format_node(&self, id: usize, slot: usize) -> BootstrapNode {
-        let founder = |id: usize| {
+        let format_founder_entry = |id: usize| {
             let [client, peer, _] = self.addresses(id);
             format!("{{ id = {id}, region = 'us', peer = 'http://{peer}', client = 'http://{client}' }}")
         };
-        let founders = (1..=self.founder_count).map(founder).collect::<Vec<_>>().join(", ");
+        let founders = (1..=self.founder_count).map(format_founder_entry).collect::<Vec<_>>().join(", ");
         let (uuid, [client, peer, admin]) = (self.uuid, self.addresses(slot));
         let advertise_settings = if id > self.founder_count {
             format!("advertise_peer = 'http://{peer}'\nadvertise_client = 'http://{client}'")
         } else {
             String::new()
         };
-        let text = format!(
+        let config_toml = format!(
             "[node]\nid = {id}\nregion = 'us'\n{advertise_settings}
              [cluster]\nuuid = '{uuid}'\nregions = [{{ id = 1, name = 'us', shards = 1 }}]\nnodes = [{founders}]
              [listen]\nclient = '{client}'\npeer = '{peer}'\nadmin = '{admin}'
              [storage]\nfile_bytes = '16MiB'\n"
         );
         let disk = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let config = NodeConfig::parse(&disk.path().join("node.toml"), &text).unwrap();
+        let config = NodeConfig::parse(&disk.path().join("node.toml"), &config_toml).unwrap();
         data_dir::format(&config).unwrap();
         BootstrapNode { config, running_task: None, _disk: disk }
     }
@@ -106,7 +106,7 @@ impl BootstrapNode {
     }
 
     async fn is_ready_within(&self, timeout: Duration) -> bool {
-        let ready = async {
+        let wait_for_serving = async {
             loop {
                 let mut health = HealthClient::new(self.channel());
                 let response = health.check(HealthCheckRequest { service: String::new() }).await;
@@ -116,7 +116,7 @@ impl BootstrapNode {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(timeout, ready).await.is_ok()
+        tokio::time::timeout(timeout, wait_for_serving).await.is_ok()
     }
 
     async fn wait_until_ready(&self) {
@@ -143,8 +143,8 @@ impl BootstrapNode {
         response.unwrap().into_inner().nodes.iter().map(|node| node.id).collect()
     }
 
-    /// Calls the node as a client that last used the bootstrap `known_id`, and returns the bootstrap id in the
-    /// response.
+    /// Returns the id of the node's cluster bootstrap, as given in a response. The request carries `known_id`, like one
+    /// from a client that has connected before.
     async fn bootstrap_id(&self, known_id: Option<&str>) -> Result<String, Reason> {
         let mut request = Request::new(v1::GetTopologyRequest {});
         if let Some(known_id) = known_id {

@@ -9,7 +9,8 @@ use hyper_util::rt::TokioIo;
 use meridian_node::config::{ClientMode, NodeConfig, Span};
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Event, Item, PublisherOptions, TlsOptions};
 use meridian_tls::{
-    Authority, CertificateNames, ClientTls, IssuedCertificate, ServerIdentity, Subject, TlsFiles, Validity,
+    CertificateAuthority, CertificateNames, CertificateSubject, ClientTls, IssuedCertificate, ServerIdentity,
+    TlsFiles, Validity,
 };
 use meridian_wire::v1::access_service_client::AccessServiceClient;
 use meridian_wire::{Reason, v1};
@@ -26,18 +27,18 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// A listener's certificate files, and two CAs that sign client certificates.
 struct TestCertificates {
     dir: TempDir,
-    authority: Authority,
-    other_authority: Authority,
+    authority: CertificateAuthority,
+    other_authority: CertificateAuthority,
 }
 
 impl TestCertificates {
     fn new() -> Self {
         let certificates = Self {
             dir: tempfile::tempdir().unwrap(),
-            authority: Authority::new("test", Validity::lasting(HOUR)).unwrap(),
-            other_authority: Authority::new("test", Validity::lasting(HOUR)).unwrap(),
+            authority: CertificateAuthority::new("test", Validity::lasting(HOUR)).unwrap(),
+            other_authority: CertificateAuthority::new("test", Validity::lasting(HOUR)).unwrap(),
         };
-        let server = Subject::Server(vec!["127.0.0.1".into()]);
+        let server = CertificateSubject::Server(vec!["127.0.0.1".into()]);
         certificates
             .authority
             .issue(&server, Validity::lasting(HOUR))
@@ -58,7 +59,7 @@ impl TestCertificates {
     }
 
     /// Replaces the client CAs that the node trusts.
-    fn set_trusted_cas(&self, authorities: &[&Authority]) {
+    fn set_trusted_cas(&self, authorities: &[&CertificateAuthority]) {
         let pem: String =
             authorities.iter().map(|authority| authority.certificate_and_key().certificate).collect();
         fs::write(self.file("clients.ca"), pem).unwrap();
@@ -117,9 +118,13 @@ async fn certificate_identifies_caller_unless_key_is_sent() {
     let certificates = TestCertificates::new();
     let node = TestNode::start_with(|config| certificates.configure(config)).await;
     let owner = owner_admin(&node);
-    let issue = |subject: Subject| certificates.authority.issue(&subject, Validity::lasting(HOUR)).unwrap();
-    let billing_channel =
-        tls_channel(&certificates.client_tls(Some(&issue(Subject::Service("billing".into())))), &node);
+    let issue_certificate = |subject: CertificateSubject| {
+        certificates.authority.issue(&subject, Validity::lasting(HOUR)).unwrap()
+    };
+    let billing_channel = tls_channel(
+        &certificates.client_tls(Some(&issue_certificate(CertificateSubject::Service("billing".into())))),
+        &node,
+    );
 
     let error = api_error(who_am_i(&billing_channel, None).await.unwrap_err());
     assert_eq!(error.reason, Reason::Unauthenticated);
@@ -129,8 +134,11 @@ async fn certificate_identifies_caller_unless_key_is_sent() {
     assert_eq!((identity.principal.as_str(), identity.api_key_id.as_str()), ("service:billing", ""));
     assert!(identity.certificate_expires_at_ms > 0 && identity.tenant == "default", "{identity:?}");
 
-    let user_channel =
-        tls_channel(&certificates.client_tls(Some(&issue(Subject::User("ada@example.com".into())))), &node);
+    let user_channel = tls_channel(
+        &certificates
+            .client_tls(Some(&issue_certificate(CertificateSubject::User("ada@example.com".into())))),
+        &node,
+    );
     assert_eq!(who_am_i(&user_channel, None).await.unwrap().principal, "user:ada@example.com");
     let identity = who_am_i(&user_channel, Some(&key)).await.unwrap();
     assert_eq!((identity.principal.as_str(), identity.certificate_expires_at_ms), ("service:billing", 0));
@@ -144,7 +152,10 @@ async fn certificate_identifies_caller_unless_key_is_sent() {
     );
     assert_eq!(who_am_i(&anonymous_channel, Some(&key)).await.unwrap().principal, "service:billing");
     let name = meridian_tls::NodeName { cluster: node.config.cluster.uuid, node: node.config.node.id };
-    let node_channel = tls_channel(&certificates.client_tls(Some(&issue(Subject::Node(name)))), &node);
+    let node_channel = tls_channel(
+        &certificates.client_tls(Some(&issue_certificate(CertificateSubject::Node(name)))),
+        &node,
+    );
     assert!(who_am_i(&node_channel, Some(&key)).await.is_err(), "nodes are no clients");
 }
 
@@ -167,25 +178,26 @@ async fn disconnects_and_rejects_untrusted_certificates() {
             }
         }
     });
-    let reader = Subject::Service("reader".into());
+    let reader_subject = CertificateSubject::Service("reader".into());
     for case in ["expired", "revoked", "of a CA that was removed"] {
         let (authority, lifetime) = match case {
             "expired" => (&certificates.authority, Duration::from_secs(4)),
             "revoked" => (&certificates.authority, HOUR),
             _ => (&certificates.other_authority, HOUR),
         };
-        let certificate = authority.issue(&reader, Validity::lasting(lifetime)).unwrap();
+        let certificate = authority.issue(&reader_subject, Validity::lasting(lifetime)).unwrap();
         let tls = certificates.client_tls(Some(&certificate));
         let channel = tls_channel(&tls, &node);
         let (_idle, idle_responses) = subscribe(&channel, "idle", None).await;
         let (_busy, busy_responses) = subscribe(&channel, "busy", None).await;
         who_am_i(&tls_channel(&tls, &node), None).await.expect("the session resumes");
 
-        let start = match case {
+        let distrusted_at = match case {
             "expired" => {
-                let names =
+                let certificate_names =
                     CertificateNames::from_file(&write_certificate(&certificates, &certificate)).unwrap();
-                tokio::time::sleep(names.not_after.duration_since(SystemTime::now()).unwrap()).await;
+                tokio::time::sleep(certificate_names.not_after.duration_since(SystemTime::now()).unwrap())
+                    .await;
                 Instant::now()
             }
             "revoked" => {
@@ -200,7 +212,7 @@ async fn disconnects_and_rejects_untrusted_certificates() {
         let stream_end =
             async { tokio::join!(wait_for_error(idle_responses), wait_for_error(busy_responses)) };
         tokio::time::timeout(TEST_TIMEOUT, stream_end).await.expect("they end");
-        assert!(start.elapsed() < REVOCATION_TIMEOUT, "{case}: {:?}", start.elapsed());
+        assert!(distrusted_at.elapsed() < REVOCATION_TIMEOUT, "{case}: {:?}", distrusted_at.elapsed());
         for channel in [channel, tls_channel(&tls, &node)] {
             assert!(who_am_i(&channel, None).await.is_err(), "{case}");
         }
@@ -271,14 +283,14 @@ async fn admin_listener_serves_http1_and_http2_over_tls() {
     .await;
     let (tls, address) = (certificates.client_tls(None), node.config.listen.admin);
     let _idle_connection = TcpStream::connect(address).await.unwrap();
-    let connect = async || {
+    let connect_with_tls = async || {
         let stream = TcpStream::connect(address).await.unwrap();
         tls.connect(stream, &ServerIdentity::Host(address.ip().to_string())).await.unwrap()
     };
-    let (status, metrics) = http_get(connect().await, "/metrics", None).await;
+    let (status, metrics) = http_get(connect_with_tls().await, "/metrics", None).await;
     assert!(status == 200 && metrics.contains("meridian_certificate_expires_seconds{listener=\"admin\""));
     // Prometheus uses HTTP/2.
-    let (mut http, connection) = h2::client::handshake(connect().await).await.unwrap();
+    let (mut http, connection) = h2::client::handshake(connect_with_tls().await).await.unwrap();
     tokio::spawn(connection);
     let request = http::Request::get("https://node/healthz").body(()).unwrap();
     assert_eq!(http.send_request(request, true).unwrap().0.await.unwrap().status(), 200);

@@ -184,10 +184,11 @@ async fn serves_cacheable_pages_with_strict_csp() {
         (status, headers[CONTENT_TYPE].to_str().unwrap()),
         (StatusCode::OK, "text/html; charset=utf-8")
     );
-    let policy = headers[CONTENT_SECURITY_POLICY].to_str().unwrap();
+    let content_security_policy = headers[CONTENT_SECURITY_POLICY].to_str().unwrap();
     assert!(
-        policy.starts_with("default-src 'none'; script-src 'self';") && !policy.contains("unsafe"),
-        "{policy}"
+        content_security_policy.starts_with("default-src 'none'; script-src 'self';")
+            && !content_security_policy.contains("unsafe"),
+        "{content_security_policy}"
     );
     assert_eq!(headers["x-content-type-options"], "nosniff");
     assert_eq!(headers["referrer-policy"], "no-referrer");
@@ -204,8 +205,9 @@ async fn serves_cacheable_pages_with_strict_csp() {
     assert_eq!(browser.get("/assets/no-such.js").await.0, StatusCode::NOT_FOUND);
     assert_eq!(browser.get("/healthz").await.2, "ok\n");
     assert!(browser.get("/metrics").await.2.starts_with(b"# "), "that stays as it was");
-    let form = browser.send(Method::POST, "/", "application/x-www-form-urlencoded", "a=b").await;
-    assert_eq!(form.status(), StatusCode::METHOD_NOT_ALLOWED);
+    let form_post_response =
+        browser.send(Method::POST, "/", "application/x-www-form-urlencoded", "a=b").await;
+    assert_eq!(form_post_response.status(), StatusCode::METHOD_NOT_ALLOWED);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -223,9 +225,9 @@ async fn rejects_cross_site_calls_without_auth() {
     let session =
         json!({ "login": "none", "principal": null, "expires_at_ms": null, "environment": environment });
     assert_eq!(browser.session().await, session);
-    let created: v1::CreateStreamResponse =
+    let create_response: v1::CreateStreamResponse =
         browser.call(CREATE_STREAM_PATH, &create_request("own")).await.unwrap();
-    assert!(created.created);
+    assert!(create_response.created);
     // Calls through a proxy are allowed if its host is configured, or if the browser marks them as same-origin.
     let proxied_browser =
         browser.with_header(HOST, "console.example.com").with_header(ORIGIN, "https://console.example.com");
@@ -286,49 +288,51 @@ async fn session_has_key_permissions_and_ends_on_revocation() {
         owner.create_stream(stream, stream_settings(1)).await.unwrap();
     }
     let key = create_service_account(&owner, "billing", &[("developer", "default/orders")]).await;
-    let anonymous = Browser::new(&node);
-    assert_eq!(anonymous.session().await["login"], "required");
-    assert_eq!(anonymous.who_am_i().await, Err(Code::Unauthenticated));
-    let bearer_browser = anonymous.with_header(AUTHORIZATION, format!("Bearer {key}"));
+    let anonymous_browser = Browser::new(&node);
+    assert_eq!(anonymous_browser.session().await["login"], "required");
+    assert_eq!(anonymous_browser.who_am_i().await, Err(Code::Unauthenticated));
+    let bearer_browser = anonymous_browser.with_header(AUTHORIZATION, format!("Bearer {key}"));
     assert_eq!(bearer_browser.who_am_i().await, Ok("service:billing".into()));
 
-    assert!(anonymous.log_in("mk_x").await.err().unwrap().contains("invalid API key"));
+    assert!(anonymous_browser.log_in("mk_x").await.err().unwrap().contains("invalid API key"));
     let forged_key = ApiKey::new(key.parse::<ApiKey>().unwrap().id(), [7; 32]).reveal();
-    assert!(anonymous.log_in(&forged_key).await.err().unwrap().contains("is not recognised"));
+    assert!(anonymous_browser.log_in(&forged_key).await.err().unwrap().contains("is not recognised"));
     let plaintext_browser =
-        anonymous.with_header(HOST, "eu-1.example").with_header(ORIGIN, "http://eu-1.example");
+        anonymous_browser.with_header(HOST, "eu-1.example").with_header(ORIGIN, "http://eu-1.example");
     assert!(
         plaintext_browser.log_in(&key).await.err().unwrap().contains("tls.admin_cert"),
         "the browser would not keep it"
     );
 
-    let billing = anonymous.log_in(&format!("{key}\n")).await.unwrap();
-    let session = billing.session().await;
+    let billing_browser = anonymous_browser.log_in(&format!("{key}\n")).await.unwrap();
+    let session = billing_browser.session().await;
     assert_eq!(session["principal"], "service:billing");
     assert!(session["expires_at_ms"].as_u64().unwrap() > 1_700_000_000_000);
-    assert_eq!(billing.who_am_i().await, Ok("service:billing".into()));
+    assert_eq!(billing_browser.who_am_i().await, Ok("service:billing".into()));
     let list_request = v1::ListStreamsRequest::default();
     let streams: v1::ListStreamsResponse =
-        billing.call("/meridian.v1.StreamService/ListStreams", &list_request).await.unwrap();
+        billing_browser.call("/meridian.v1.StreamService/ListStreams", &list_request).await.unwrap();
     assert_eq!((streams.total, streams.streams.len()), (1, 1), "only what it may see");
     let delete_request =
         v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
     let delete_path = "/meridian.v1.StreamService/DeleteStream";
     let denied_status =
-        billing.call::<v1::DeleteStreamResponse>(delete_path, &delete_request).await.unwrap_err();
+        billing_browser.call::<v1::DeleteStreamResponse>(delete_path, &delete_request).await.unwrap_err();
     assert_eq!(denied_status.code(), Code::PermissionDenied);
 
     // A cross-site request is rejected even if the browser attaches the cookie.
-    let cross_site_browser = billing.with_header(ORIGIN, "https://evil.example");
+    let cross_site_browser = billing_browser.with_header(ORIGIN, "https://evil.example");
     assert_eq!(cross_site_browser.who_am_i().await, Err(Code::PermissionDenied));
     assert_eq!(
         cross_site_browser.send(Method::DELETE, "/session", "", Body::empty()).await.status(),
         StatusCode::FORBIDDEN
     );
-    assert_eq!(billing.who_am_i().await, Ok("service:billing".into()));
+    assert_eq!(billing_browser.who_am_i().await, Ok("service:billing".into()));
 
-    let read = v1::SubscribeStart { stream: Some(stream_ref("orders")), ..v1::SubscribeStart::default() };
-    let mut responses = GrpcWebStream::new(billing.start_call(READ_PATH, &read).await).unwrap();
+    let read_request =
+        v1::SubscribeStart { stream: Some(stream_ref("orders")), ..v1::SubscribeStart::default() };
+    let mut responses =
+        GrpcWebStream::new(billing_browser.start_call(READ_PATH, &read_request).await).unwrap();
     responses.next::<v1::SubscribeResponse>().await.unwrap().expect("it started");
     assert!(owner.revoke_api_key(&key.parse::<ApiKey>().unwrap().id().to_string()).await.unwrap());
     let final_status = async {
@@ -339,10 +343,10 @@ async fn session_has_key_permissions_and_ends_on_revocation() {
         }
     };
     assert_eq!(tokio::time::timeout(REVOCATION_TIMEOUT, final_status).await, Ok(Code::Unauthenticated));
-    assert_eq!(billing.who_am_i().await, Err(Code::Unauthenticated));
-    assert_eq!(billing.session().await["principal"], Value::Null);
+    assert_eq!(billing_browser.who_am_i().await, Err(Code::Unauthenticated));
+    assert_eq!(billing_browser.session().await["principal"], Value::Null);
 
-    let owner_browser = anonymous.log_in(&read_owner_key(&node)).await.unwrap();
+    let owner_browser = anonymous_browser.log_in(&read_owner_key(&node)).await.unwrap();
     assert_eq!(owner_browser.who_am_i().await, Ok("user:owner".into()));
     assert_eq!(
         owner_browser.send(Method::DELETE, "/session", "", Body::empty()).await.status(),

@@ -60,7 +60,7 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
     let (requests, outgoing) = tokio::sync::mpsc::channel(64);
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut responses = events(node.connect()).publish_batches(outgoing).await.unwrap().into_inner();
-    let sender = tokio::spawn(async move {
+    let batch_sender_task = tokio::spawn(async move {
         let mut sent_batches = 0u64;
         loop {
             let batch = batch_request("a", (sent_batches % 2) as u32, batch_of(&["y"], None));
@@ -92,15 +92,16 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
         }
     });
     // Also keep a subscription open.
-    let start =
+    let subscribe_start =
         v1::SubscribeStart { stream: Some(stream_ref("a")), credit_bytes: 1 << 30, ..Default::default() };
-    let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
+    let subscribe_start =
+        v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(subscribe_start)) };
     let outgoing = tokio_stream::StreamExt::chain(
-        tokio_stream::once(start),
+        tokio_stream::once(subscribe_start),
         tokio_stream::pending::<v1::SubscribeRequest>(),
     );
     let mut subscription = events(node.connect()).subscribe(outgoing).await.unwrap().into_inner();
-    let reader = tokio::spawn(async move {
+    let subscription_task = tokio::spawn(async move {
         loop {
             match subscription.message().await {
                 Ok(Some(_)) => {}
@@ -123,7 +124,7 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
     let (mut acked_positions, end) = batch_ack_task.await.unwrap();
     assert_eq!(end.reason, NotReady, "{end}");
     assert!(acked_positions.len() > 10, "{}", acked_positions.len());
-    assert_eq!(reader.await.unwrap().reason, NotReady);
+    assert_eq!(subscription_task.await.unwrap().reason, NotReady);
     for publisher in publishers {
         let offsets = publisher.await.unwrap();
         assert!(!offsets.is_empty());
@@ -131,7 +132,7 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
     }
     node.wait_stopped().await;
     assert!(stop_time.elapsed() < Duration::from_secs(30), "nobody held it up: {:?}", stop_time.elapsed());
-    sender.abort();
+    batch_sender_task.abort();
 
     let distinct_positions: BTreeSet<_> = acked_positions.iter().collect();
     assert_eq!(distinct_positions.len(), acked_positions.len(), "no offset is given twice");

@@ -25,7 +25,7 @@ fn first_position(results: &[v1::EventResult]) -> v1::Position {
 }
 
 /// The regions that have stored the event, and the number still missing.
-fn storage_regions(position: &v1::Position) -> (Vec<&str>, u32) {
+fn stored_and_missing_regions(position: &v1::Position) -> (Vec<&str>, u32) {
     (position.regions.iter().map(String::as_str).collect(), position.missing_regions)
 }
 
@@ -51,14 +51,14 @@ async fn publish_waits_for_requested_regions() {
     us.create_stream("a", 1).await;
     let two_region_position =
         first_position(&us.publish(durable_publish("a", LONG_DEADLINE_MS)).await.unwrap());
-    assert_eq!(storage_regions(&two_region_position), (vec!["us", "eu"], 0));
+    assert_eq!(stored_and_missing_regions(&two_region_position), (vec!["us", "eu"], 0));
     let batch = |deadline_ms| v1::PublishBatchesRequest {
         durability: two_region_durability(),
         deadline_ms,
         ..batch_request("a", 0, batch_of(&["y"], None))
     };
     assert_eq!(
-        storage_regions(&us.publish_batch(batch(LONG_DEADLINE_MS)).await.unwrap().first.unwrap()),
+        stored_and_missing_regions(&us.publish_batch(batch(LONG_DEADLINE_MS)).await.unwrap().first.unwrap()),
         (vec!["us", "eu"], 0)
     );
 
@@ -66,7 +66,7 @@ async fn publish_waits_for_requested_regions() {
         first_position(&us.publish(publish_request("a", vec![value_event("z")])).await.unwrap());
     let durable_position = await_durable(&us, &default_publish, LONG_DEADLINE_MS).await.unwrap();
     assert_eq!(
-        (storage_regions(&durable_position), durable_position.offset, durable_position.hlc),
+        (stored_and_missing_regions(&durable_position), durable_position.offset, durable_position.hlc),
         ((vec!["us", "eu"], 0), default_publish.offset, default_publish.hlc)
     );
     let wrong_region_error = await_durable(&eu, &default_publish, LONG_DEADLINE_MS).await.unwrap_err();
@@ -85,14 +85,19 @@ async fn publish_waits_for_requested_regions() {
     let timed_out_position =
         first_position(&us.publish(durable_publish("a", SHORT_DEADLINE_MS)).await.unwrap());
     assert_eq!(
-        (storage_regions(&timed_out_position), timed_out_position.offset),
+        (stored_and_missing_regions(&timed_out_position), timed_out_position.offset),
         ((vec!["us"], 1), 3),
         "stored, and never taken back"
     );
     let published = us.publish_batch(batch(SHORT_DEADLINE_MS)).await.unwrap();
-    assert_eq!((storage_regions(&published.first.unwrap()), published.duplicate), ((vec!["us"], 1), false));
     assert_eq!(
-        storage_regions(&await_durable(&us, &timed_out_position, SHORT_DEADLINE_MS).await.unwrap()),
+        (stored_and_missing_regions(&published.first.unwrap()), published.duplicate),
+        ((vec!["us"], 1), false)
+    );
+    assert_eq!(
+        stored_and_missing_regions(
+            &await_durable(&us, &timed_out_position, SHORT_DEADLINE_MS).await.unwrap()
+        ),
         (vec!["us"], 1)
     );
 }
@@ -101,16 +106,17 @@ async fn publish_waits_for_requested_regions() {
 async fn stream_min_regions_overrides_publisher() {
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let settings = v1::StreamSettings { partitions: 1, min_regions: 2, ..v1::StreamSettings::default() };
-    let create = |name, settings: &v1::StreamSettings| v1::CreateStreamRequest {
+    let create_request = |name, settings: &v1::StreamSettings| v1::CreateStreamRequest {
         stream: Some(stream_ref(name)),
         settings: Some(settings.clone()),
         timeout_ms: 0,
     };
-    nodes[0].streams().create_stream(create("a", &settings)).await.unwrap();
+    nodes[0].streams().create_stream(create_request("a", &settings)).await.unwrap();
     let default_publish = nodes[0].publish(publish_request("a", vec![value_event("x")])).await.unwrap();
-    assert_eq!(storage_regions(&first_position(&default_publish)), (vec!["us", "eu"], 0));
+    assert_eq!(stored_and_missing_regions(&first_position(&default_publish)), (vec!["us", "eu"], 0));
     let three_region_settings = v1::StreamSettings { min_regions: 3, ..settings };
-    let error =
-        api_error(nodes[0].streams().create_stream(create("b", &three_region_settings)).await.unwrap_err());
+    let error = api_error(
+        nodes[0].streams().create_stream(create_request("b", &three_region_settings)).await.unwrap_err(),
+    );
     assert!(error.message.contains("number of regions (us, eu)"), "{error}");
 }

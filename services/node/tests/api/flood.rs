@@ -84,9 +84,10 @@ fn start_request(from: From, credit_bytes: u64) -> v1::SubscribeRequest {
 async fn unfinished_publish_releases_its_budget() {
     let node = start_small_node().await;
     node.create_stream(STREAM, 1).await;
-    let publish = publish_request(STREAM, vec![value_event(&"x".repeat(MIB - 1000))]);
-    let responses =
-        futures::future::join_all((0..8).map(|_| raw_call(&node, "Publish", [encode_grpc_frame(&publish)])));
+    let request_message = publish_request(STREAM, vec![value_event(&"x".repeat(MIB - 1000))]);
+    let responses = futures::future::join_all(
+        (0..8).map(|_| raw_call(&node, "Publish", [encode_grpc_frame(&request_message)])),
+    );
     let all_received = wait_until("all have come", async || {
         node.metric(REQUEST_BYTES_METRIC).await > 8 * (MIB as u64 - 1000)
     });
@@ -104,7 +105,7 @@ async fn unfinished_publish_releases_its_budget() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_request_reports_deadline_exceeded() {
     let node = start_small_node().await;
-    let publish = encode_grpc_frame(&publish_request(STREAM, vec![value_event("x")]));
+    let request_message = encode_grpc_frame(&publish_request(STREAM, vec![value_event("x")]));
     for method in ["Publish", "Subscribe"] {
         // Use h2 directly, because tonic's client would enforce the deadline itself.
         let stream = tokio::net::TcpStream::connect(node.config.listen.client).await.unwrap();
@@ -117,7 +118,7 @@ async fn incomplete_request_reports_deadline_exceeded() {
             .body(())
             .unwrap();
         let (response, mut body) = client.send_request(request, false).unwrap();
-        body.send_data(publish.slice(..3), false).unwrap();
+        body.send_data(request_message.slice(..3), false).unwrap();
         let status = Status::from_header_map(response.await.unwrap().headers()).expect("a refusal");
         assert_eq!(api_error(status).reason, DeadlineExceeded, "{method}");
     }
@@ -139,14 +140,14 @@ async fn idle_streams_release_large_buffers() {
     let values: Vec<&str> = values.iter().map(String::as_str).collect();
     node.publish_batch(batch_request(STREAM, 0, batch_of(&values, None))).await.unwrap();
     let batch = encode_grpc_frame(&batch_request(STREAM, 0, Bytes::from(vec![7; BATCH_BYTES])));
-    let subscribe = encode_grpc_frame(&start_request(From::Earliest(v1::Earliest {}), 1 << 30));
+    let subscribe_frame = encode_grpc_frame(&start_request(From::Earliest(v1::Earliest {}), 1 << 30));
 
     let resident_bytes_before = resident_bytes();
     let mut idle_streams = Vec::new();
     for _ in 0..STREAM_PAIRS {
         let mut publisher = raw_call(&node, "PublishBatches", [batch.clone()]).await;
         discard_bytes(&mut publisher, 1).await;
-        let mut reader = raw_call(&node, "Subscribe", [subscribe.clone()]).await;
+        let mut reader = raw_call(&node, "Subscribe", [subscribe_frame.clone()]).await;
         discard_bytes(&mut reader, 7 * (MIB - 1000)).await;
         idle_streams.push((publisher, reader));
     }
@@ -171,12 +172,12 @@ async fn accepts_many_small_batches_on_one_connection() {
     let large_value = "x".repeat(100_000);
     let batches =
         [batch_of(&[&large_value], None)].into_iter().chain(vec![batch_of(&["x"], None); BATCH_COUNT]);
-    let stall = node.disk_staller.stall();
+    let stall_guard = node.disk_staller.stall();
     let parts = batches.map(|batch| encode_grpc_frame(&batch_request(STREAM, 0, batch)));
     let mut responses = raw_call(&node, "PublishBatches", parts).await;
-    // The node stops reading once all response slots are in use.
+    // The node stops reading batches once the maximum number are awaiting their responses.
     wait_until("they wait", async || node.metric(REQUEST_BYTES_METRIC).await > 1000 * 2048).await;
-    drop(stall);
+    drop(stall_guard);
     let mut bytes = Vec::new();
     let mut response_count = 0;
     while response_count <= BATCH_COUNT {
@@ -196,7 +197,7 @@ async fn accepts_many_small_batches_on_one_connection() {
 
 /// Subscriptions and admin calls keep working while publishes use all of `publish_bytes_in_flight`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_budget_blocks_only_publishers() {
+async fn exhausted_publish_memory_blocks_only_publishers() {
     let node = start_small_node().await;
     node.create_stream(STREAM, 1).await;
     node.publish_values(STREAM, 0, &["first"]).await;
@@ -229,8 +230,8 @@ async fn full_budget_blocks_only_publishers() {
         node.cluster().get_lag(v1::GetLagRequest {}).await.unwrap();
         assert!(node.health().await.is_some());
         assert_eq!(node.metric(REQUEST_BYTES_METRIC).await, 16 << 20, "all of that while it was full");
-        let publish = node.publish(publish_request(STREAM, vec![value_event("x")])).await;
-        assert_reason(publish, Overloaded, "a publish");
+        let publish_result = node.publish(publish_request(STREAM, vec![value_event("x")])).await;
+        assert_reason(publish_result, Overloaded, "a publish");
     };
     tokio::select! {
         () = other_calls => {}
@@ -253,18 +254,18 @@ async fn full_budget_blocks_only_publishers() {
 
 /// Publishes with the maximum number of events or partitions succeed, and release their whole budget.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn widest_publishes_succeed_and_release_budget() {
+async fn largest_publishes_succeed_and_release_memory_budget() {
     let node = start_small_node().await;
     node.create_stream(STREAM, PARTITIONS).await;
     let one_per_partition =
         (0..PARTITIONS).map(|partition| v1::Event { partition: Some(partition), ..value_event("x") });
-    let publishes = [
+    let publish_requests = [
         publish_request(STREAM, one_per_partition.collect()),
         publish_request(STREAM, vec![v1::Event { partition: Some(3), ..v1::Event::default() }; 10_000]),
     ];
-    for publish in publishes {
-        let events = publish.events.len();
-        let results = node.publish(publish).await.unwrap();
+    for request_message in publish_requests {
+        let events = request_message.events.len();
+        let results = node.publish(request_message).await.unwrap();
         assert_eq!(results.iter().filter_map(position).count(), events);
     }
     wait_until("all room is given back", async || node.metric(REQUEST_BYTES_METRIC).await == 0).await;
@@ -286,7 +287,7 @@ async fn large_cursors_count_against_budget() {
         requests.send(start_request(From::Cursor(cursor.clone()), 1 << 20)).await.unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         let mut responses = node.events().subscribe(outgoing).await.map_err(api_error)?.into_inner();
-        // Wait for the start message and the caught-up mark.
+        // Wait for the subscription's first two messages, which report that it has started and caught up.
         for _ in 0..2 {
             responses.message().await.unwrap().unwrap();
         }

@@ -58,8 +58,8 @@ async fn forwards_call_to_named_node() {
         );
     }
     // Errors come from the target node, with their reason intact.
-    let lanes = v1::ListLanesRequest { stream: Some(stream_ref("nothing")) };
-    let status = us.list_lanes(request_for_node("2", lanes)).await.unwrap_err();
+    let list_lanes_request = v1::ListLanesRequest { stream: Some(stream_ref("nothing")) };
+    let status = us.list_lanes(request_for_node("2", list_lanes_request)).await.unwrap_err();
     assert_eq!(responding_node(status.metadata()), "2");
     assert_eq!(api_error(status).reason, Reason::StreamNotFound);
 
@@ -108,9 +108,9 @@ async fn client_reaches_all_regions_through_one_address() {
     }
     let admin = client.admin();
     let remote_copy = |region: &str, node| RemoteCopy::at(region, "orders", admin.at([NodeId(node)]));
-    let copies = [remote_copy("us", 1), remote_copy("eu", 2)];
+    let region_copies = [remote_copy("us", 1), remote_copy("eu", 2)];
     wait_until("both regions hold the same", async || {
-        let report = verify("orders", &copies).await;
+        let report = verify("orders", &region_copies).await;
         report.agree && report.events == 100
     })
     .await;
@@ -137,8 +137,8 @@ async fn both_nodes_report_unreachable_address() {
         };
         assert_eq!(unreached.address, nodes[node].config.cluster.nodes[checked_node].client);
         assert!(unreached.why.contains("refused"), "{}", unreached.why);
-        let metric =
+        let metric_name =
             format!("meridian_unreached_addresses{{node=\"{}\",listener=\"client\"}}", checked_node + 1);
-        assert_eq!(nodes[node].metric(&metric).await, 1);
+        assert_eq!(nodes[node].metric(&metric_name).await, 1);
     }
 }

@@ -204,7 +204,7 @@ async fn rejects_invalid_foreign_and_stale_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commit_stores_note_and_may_rewind() {
+async fn commit_stores_metadata_and_may_rewind() {
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 2).await.id;
     let join_response = heartbeat(&node, join_request("m")).await.unwrap();
@@ -231,12 +231,12 @@ async fn commit_stores_note_and_may_rewind() {
         group.committed.into_iter().map(row).collect::<Vec<_>>()
     };
     assert!(committed_lanes().await.is_empty());
-    let expected =
+    let expected_commit =
         |next_offset: u64, note: &str| [(v1::Lane::from(lane), next_offset, note.to_owned(), true)];
     send_commit(commit_with_note(7, "seven")).await.unwrap();
-    assert_eq!(committed_lanes().await, expected(7, "seven"));
+    assert_eq!(committed_lanes().await, expected_commit(7, "seven"));
     send_commit(commit_with_note(0, "again")).await.unwrap();
-    assert_eq!(committed_lanes().await, expected(0, "again"), "at the start, and that was committed");
+    assert_eq!(committed_lanes().await, expected_commit(0, "again"), "at the start, and that was committed");
     assert_reason(send_commit(commit_with_note(1, &"x".repeat(4097))).await, InvalidArgument, "a long note");
     let memberless_commit = || v1::CommitRequest { member: String::new(), ..commit_with_note(3, "") };
     assert_eq!(
@@ -244,12 +244,12 @@ async fn commit_stores_note_and_may_rewind() {
         [0, 1],
         "the group has a member"
     );
-    assert_eq!(committed_lanes().await, expected(0, "again"));
+    assert_eq!(committed_lanes().await, expected_commit(0, "again"));
     heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &join_response) })
         .await
         .unwrap();
     assert_eq!(send_commit(memberless_commit()).await.unwrap().into_inner().lost, [0; 0]);
-    assert_eq!(committed_lanes().await, expected(3, ""));
+    assert_eq!(committed_lanes().await, expected_commit(3, ""));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -310,9 +310,9 @@ async fn global_group_created_by_member_spans_regions() {
 
     let join_response = heartbeat(&us, global_request("mails", "m")).await.unwrap();
     assert_eq!(join_response.partitions.len(), 2);
-    // This must work even if the group's record has not yet been mirrored from region `us`.
-    let standby = heartbeat(&eu, global_request("mails", "n")).await.unwrap();
-    assert_eq!((standby.active_region.as_str(), standby.partitions.len()), ("us", 0));
+    // Joining from `eu` must work even if the global group has not yet been mirrored from `us`.
+    let standby_response = heartbeat(&eu, global_request("mails", "n")).await.unwrap();
+    assert_eq!((standby_response.active_region.as_str(), standby_response.partitions.len()), ("us", 0));
 
     let next_heartbeat = || v1::HeartbeatRequest {
         generation: join_response.generation,
@@ -402,12 +402,14 @@ async fn promoted_group_fails_over_without_skipping() {
         [0; 0]
     );
 
-    // Create and reset a group in `eu`, so that its term (ownership generation) is higher than that of the group in
-    // `us`.
-    let create =
+    // Create and reset a group of the same name in `eu`. This gives it a higher term (the counter that decides which
+    // region owns a group) than the group in `us`.
+    let create_request =
         v1::CreateGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
-    wait_until("eu has its own group", async || group_client(&eu).create_group(create.clone()).await.is_ok())
-        .await;
+    wait_until("eu has its own group", async || {
+        group_client(&eu).create_group(create_request.clone()).await.is_ok()
+    })
+    .await;
     reset_group(&eu, GROUP, From::Earliest(v1::Earliest {})).await.unwrap();
     assert_reason(set_scope(&us, v1::GroupScope::Global).await, GroupExists, "both would handle all events");
     delete_group(&eu).await.unwrap();
@@ -421,23 +423,27 @@ async fn promoted_group_fails_over_without_skipping() {
         held_partitions(&join_response),
         "the member keeps its partitions"
     );
-    let from_the_end = || v1::HeartbeatRequest {
+    let request_from_latest = || v1::HeartbeatRequest {
         start: Some(v1::GroupStart { from: Some(From::Latest(v1::Latest {})) }),
         ..join_request("n")
     };
-    assert_eq!(heartbeat(&eu, from_the_end()).await.unwrap().active_region, "us");
+    assert_eq!(heartbeat(&eu, request_from_latest()).await.unwrap().active_region, "us");
 
     us.request_stop();
     us.wait_stopped().await;
-    let standby = describe_group(&eu, GROUP).await;
-    assert_eq!(Cursor::from_bytes(&standby.cursor).unwrap(), cursor_after_first(stream, 1), "as replicated");
-    assert!(standby.committed_ms > 0, "{standby:?}");
+    let standby_group = describe_group(&eu, GROUP).await;
+    assert_eq!(
+        Cursor::from_bytes(&standby_group.cursor).unwrap(),
+        cursor_after_first(stream, 1),
+        "as replicated"
+    );
+    assert!(standby_group.committed_ms > 0, "{standby_group:?}");
     eu.publish_values("a", 1, &["on a lane without a commit"]).await;
     wait_until("eu takes over", async || {
-        heartbeat(&eu, from_the_end()).await.is_ok_and(|response| response.partitions.len() == 2)
+        heartbeat(&eu, request_from_latest()).await.is_ok_and(|response| response.partitions.len() == 2)
     })
     .await;
-    let failover_response = heartbeat(&eu, from_the_end()).await.unwrap();
+    let failover_response = heartbeat(&eu, request_from_latest()).await.unwrap();
     assert_eq!(Cursor::from_bytes(&failover_response.cursor).unwrap(), cursor_after_first(stream, 1));
 }
 
@@ -460,16 +466,17 @@ async fn only_members_of_global_groups_fail_over_to_another_region() {
         };
         group_client(&us).create_group(request).await.unwrap();
     }
-    let list_us = v1::ListGroupsRequest { region: "us".into(), ..Default::default() };
+    let list_us_request = v1::ListGroupsRequest { region: "us".into(), ..Default::default() };
     wait_until("eu has mirrored both groups", async || {
         group_client(&eu)
-            .list_groups(list_us.clone())
+            .list_groups(list_us_request.clone())
             .await
             .is_ok_and(|response| response.into_inner().groups.len() == 2)
     })
     .await;
     let _global = connect(TEST_TIMEOUT).group_consumer("a", "mails", GroupOptions::default()).await.unwrap();
-    // Use a static member, because its final heartbeat does not leave the group and so could create the group in `eu`.
+    // Use a static member. On close it sends an ordinary heartbeat instead of leaving, which would create the group in
+    // `eu` if the member failed over.
     let options = || GroupOptions::default().instance("pod").session_timeout(Duration::from_secs(2));
     let regional_member = connect(TEST_TIMEOUT).group_consumer("a", GROUP, options()).await.unwrap();
 
@@ -486,11 +493,11 @@ async fn only_members_of_global_groups_fail_over_to_another_region() {
 async fn groups_and_queues_keep_their_settings_when_their_stream_is_recreated() {
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
-    let from_the_end = |base_request: v1::HeartbeatRequest| v1::HeartbeatRequest {
+    let request_from_latest = |base_request: v1::HeartbeatRequest| v1::HeartbeatRequest {
         start: Some(v1::GroupStart { from: Some(From::Latest(v1::Latest {})) }),
         ..base_request
     };
-    let join_response = heartbeat(&node, from_the_end(join_request("m"))).await.unwrap();
+    let join_response = heartbeat(&node, request_from_latest(join_request("m"))).await.unwrap();
     set_scope(&node, v1::GroupScope::Global).await.unwrap();
     let mut queues = QueueServiceClient::new(node.channel.clone());
     let put_request = v1::PutQueueRequest {
@@ -506,19 +513,22 @@ async fn groups_and_queues_keep_their_settings_when_their_stream_is_recreated() 
     let new_stream_id = node.create_stream("a", 1).await.id;
     node.publish_values("a", 0, &["before the member is back"]).await;
 
-    let rejoined = heartbeat(&node, from_the_end(next_heartbeat("m", &join_response))).await.unwrap();
+    let rejoin_response =
+        heartbeat(&node, request_from_latest(next_heartbeat("m", &join_response))).await.unwrap();
     assert_eq!(
-        Cursor::from_bytes(&rejoined.cursor).unwrap(),
+        Cursor::from_bytes(&rejoin_response.cursor).unwrap(),
         Cursor::start(StreamId(new_stream_id)),
         "nothing is skipped"
     );
     assert_eq!(describe_group(&node, GROUP).await.scope(), v1::GroupScope::Global);
-    let receive =
+    let receive_request =
         v1::ReceiveRequest { stream: Some(stream_ref("a")), group: "mails".into(), ..Default::default() };
-    queues.receive(receive).await.unwrap();
+    queues.receive(receive_request).await.unwrap();
     assert_eq!(describe_group(&node, "mails").await.queue, settings);
 
-    heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &rejoined) }).await.unwrap();
+    heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &rejoin_response) })
+        .await
+        .unwrap();
     delete_group(&node).await.unwrap();
     heartbeat(&node, join_request("n")).await.unwrap();
     assert_eq!(
@@ -536,25 +546,25 @@ async fn resets_to_time_or_cursor_and_reports_lag() {
     tokio::time::sleep(Duration::from_millis(20)).await;
     let between_publishes_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     node.publish_values("a", 0, &["three"]).await;
-    let create =
+    let create_request =
         v1::CreateGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
-    group_client(&node).create_group(create).await.unwrap();
-    let lag = async || {
+    group_client(&node).create_group(create_request).await.unwrap();
+    let get_group_lag = async || {
         let request = v1::GetGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into() };
         group_client(&node).get_group(request).await.unwrap().into_inner().group.unwrap().lag.unwrap()
     };
-    let full_lag = lag().await;
+    let full_lag = get_group_lag().await;
     assert!(full_lag.events == 3 && full_lag.bytes > 0 && full_lag.oldest_ms >= 20, "{full_lag:?}");
     reset_group(&node, GROUP, From::TimeMs(between_publishes_ms)).await.unwrap();
-    let last_event_lag = lag().await;
+    let last_event_lag = get_group_lag().await;
     assert!(
         last_event_lag.events == 1 && (1..full_lag.bytes).contains(&last_event_lag.bytes),
         "{last_event_lag:?}"
     );
     reset_group(&node, GROUP, From::Cursor(cursor_after_first(stream, 1).to_bytes().into())).await.unwrap();
-    assert_eq!(lag().await.events, 2);
+    assert_eq!(get_group_lag().await.events, 2);
     reset_group(&node, GROUP, From::Latest(v1::Latest {})).await.unwrap();
-    let caught_up_lag = lag().await;
+    let caught_up_lag = get_group_lag().await;
     assert_eq!((caught_up_lag.events, caught_up_lag.bytes, caught_up_lag.oldest_ms), (0, 0, 0));
 }
 
@@ -563,15 +573,17 @@ async fn same_instance_id_fences_previous_member() {
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 2).await.id;
     let with_instance = |request| v1::HeartbeatRequest { instance: "pod-0".into(), ..request };
-    let old_member = heartbeat(&node, with_instance(join_request("old"))).await.unwrap();
-    let new_member = heartbeat(&node, with_instance(join_request("new"))).await.unwrap();
-    assert_eq!(new_member.partitions.len(), 2, "at once");
+    let old_member_response = heartbeat(&node, with_instance(join_request("old"))).await.unwrap();
+    let new_member_response = heartbeat(&node, with_instance(join_request("new"))).await.unwrap();
+    assert_eq!(new_member_response.partitions.len(), 2, "at once");
     assert_eq!(
-        commit(&node, "old", &held_partitions(&old_member), &cursor_after_first(stream, 1)).await.unwrap(),
+        commit(&node, "old", &held_partitions(&old_member_response), &cursor_after_first(stream, 1))
+            .await
+            .unwrap(),
         [0, 1]
     );
     assert_reason(
-        heartbeat(&node, with_instance(next_heartbeat("old", &old_member))).await,
+        heartbeat(&node, with_instance(next_heartbeat("old", &old_member_response))).await,
         GroupMemberFenced,
         "it was replaced",
     );
@@ -596,11 +608,11 @@ async fn group_grant_allows_only_that_group() {
     member.close().await.unwrap();
     let worker = client.queue_worker("a", "mails", WorkerOptions::default());
     let stopper = worker.stopper();
-    let work = move |_| {
+    let handle_job = move |_| {
         stopper.stop();
         async { Ok(()) }
     };
-    worker.run(work).await.unwrap();
+    worker.run(handle_job).await.unwrap();
     for group in [GROUP, "mails"] {
         assert_eq!(owner.get_group("a", group).await.unwrap().lag.unwrap().events, 0, "{group}");
     }

@@ -62,12 +62,12 @@ async fn throttled_producer_waits_and_keeps_order() {
     node.create_stream("a", 1).await;
     let endpoint = format!("http://{}", node.config.listen.client);
     let admin = Client::connect(vec![endpoint], ClientOptions::default()).unwrap().admin();
-    let quota = |limit| v1::Quota {
+    let ingress_quota = |limit| v1::Quota {
         tenant: "default".into(),
         ingress_bytes_per_second: Some(limit),
         ..Default::default()
     };
-    admin.put_quota(quota(1000)).await.unwrap();
+    admin.put_quota(ingress_quota(1000)).await.unwrap();
     wait_until("the quota holds", async || {
         let quota_status =
             admin.list_quotas(v1::ListQuotasRequest::default()).await.unwrap().quotas.remove(0);
@@ -82,7 +82,7 @@ async fn throttled_producer_waits_and_keeps_order() {
     }
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert_eq!(node.end_offset("a", 0).await, 1);
-    admin.put_quota(quota(1 << 20)).await.unwrap();
+    admin.put_quota(ingress_quota(1 << 20)).await.unwrap();
     for offset in 1..=3 {
         assert_eq!(client.receive_produce().await, Ok(offset));
     }
@@ -142,7 +142,8 @@ async fn gap_is_fetched_remotely_or_reported() {
     assert_eq!(client.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, 0);
 
     ap.restart().await;
-    // Restart eu, which would otherwise not query ap again for a minute.
+    // Restart region `eu`, because it would otherwise wait a minute before asking region `ap` for the missing events
+    // again.
     stop_node(&mut eu).await;
     eu.restart().await;
     assert_eq!(KafkaClient::connect(&eu).await.fetch("us.a", 2).await, Ok(vec![2, 3]));
@@ -157,14 +158,15 @@ async fn unknown_names_do_not_wait_for_a_catalog_without_a_majority() {
     let topics = ["a", "none"].map(|name| MetadataRequestTopic::default().with_name(Some(topic(name))));
     let request = MetadataRequest::default().with_topics(Some(topics.to_vec()));
     let response = KafkaClient::connect(&eu).await.call(9, request).await;
-    let errors: Vec<i16> = response.topics.iter().map(|topic| topic.error_code).collect();
-    assert_eq!(errors, [0, ResponseError::UnknownTopicOrPartition.code()]);
-    // "Stream not found" is final while the node's catalog read lease lasts. After that, the error is retriable.
+    let error_codes: Vec<i16> = response.topics.iter().map(|topic| topic.error_code).collect();
+    assert_eq!(error_codes, [0, ResponseError::UnknownTopicOrPartition.code()]);
+    // The node reports `StreamNotFound` only while its lease guarantees that its catalog is current. After that, it
+    // returns a retriable error.
     wait_until("a publish to an unknown stream fails at once, and can be retried", async || {
-        let start = Instant::now();
+        let started_at = Instant::now();
         let reason = eu.publish(publish_request("none", vec![value_event("x")])).await.unwrap_err().reason;
         assert!([Reason::StreamNotFound, Reason::CatalogUnavailable].contains(&reason), "{reason:?}");
-        reason == Reason::CatalogUnavailable && start.elapsed() < Duration::from_millis(500)
+        reason == Reason::CatalogUnavailable && started_at.elapsed() < Duration::from_millis(500)
     })
     .await;
 }
@@ -203,7 +205,7 @@ async fn allows_long_transaction_and_describes_producer() {
     let batch = set_transactional_flag(batch_of(&["x", "y"], Some((producer.0, epoch, 0))));
     assert_eq!(client.produce("a", batch, LONG_TIMEOUT_MS).await, Ok(1));
 
-    let describe = async |client: &mut KafkaClient| {
+    let describe_producers = async |client: &mut KafkaClient| {
         let topic_request = TopicRequest::default().with_name(topic("a")).with_partition_indexes(vec![0]);
         let response =
             client.call(0, DescribeProducersRequest::default().with_topics(vec![topic_request])).await;
@@ -212,14 +214,16 @@ async fn allows_long_transaction_and_describes_producer() {
             .map(|state| (state.producer_id, state.last_sequence, state.current_txn_start_offset))
             .collect::<Vec<_>>()
     };
-    assert_eq!(describe(&mut client).await, [(producer, 1, 1)]);
+    assert_eq!(describe_producers(&mut client).await, [(producer, 1, 1)]);
     let end_txn_request = EndTxnRequest::default().with_transactional_id(id).with_producer_id(producer);
     assert_eq!(
         client.call(3, end_txn_request.with_producer_epoch(epoch).with_committed(true)).await.error_code,
         0
     );
-    wait_until("the transaction has ended", async || describe(&mut client).await == [(producer, 1, -1)])
-        .await;
+    wait_until("the transaction has ended", async || {
+        describe_producers(&mut client).await == [(producer, 1, -1)]
+    })
+    .await;
     assert_eq!(client.offset_at("a", LIST_OFFSETS_MAX_TIMESTAMP).await, 0, "the marker is no event");
 }
 

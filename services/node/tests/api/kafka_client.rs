@@ -51,8 +51,9 @@ impl KafkaClient {
     }
 
     async fn receive<A: Decodable + HeaderVersion>(&mut self, version: i16) -> A {
-        let length = timeout(TEST_TIMEOUT, self.0.read_u32()).await.expect("a response in time").unwrap();
-        let mut frame = vec![0; length as usize];
+        let response_len =
+            timeout(TEST_TIMEOUT, self.0.read_u32()).await.expect("a response in time").unwrap();
+        let mut frame = vec![0; response_len as usize];
         self.0.read_exact(&mut frame).await.unwrap();
         let mut frame = Bytes::from(frame);
         ResponseHeader::decode(&mut frame, A::header_version(version)).unwrap();
@@ -67,10 +68,10 @@ impl KafkaClient {
     /// Sends a batch without waiting for the response.
     pub async fn send_produce(&mut self, topic_name: &'static str, batch: Bytes, acks: i16, timeout_ms: i32) {
         let partition = PartitionProduceData::default().with_records(Some(batch));
-        let data =
+        let topic_data =
             TopicProduceData::default().with_name(topic(topic_name)).with_partition_data(vec![partition]);
         let request = ProduceRequest::default().with_acks(acks).with_timeout_ms(timeout_ms);
-        self.send(PRODUCE_VERSION, request.with_topic_data(vec![data])).await;
+        self.send(PRODUCE_VERSION, request.with_topic_data(vec![topic_data])).await;
     }
 
     /// Receives the next produce response and returns its base offset.

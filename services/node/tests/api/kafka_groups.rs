@@ -42,8 +42,9 @@ async fn connect(node: &TestNode, key: &str) -> KafkaClient {
     let mut client = KafkaClient::connect(node).await;
     let handshake = SaslHandshakeRequest::default().with_mechanism(StrBytes::from_static_str("PLAIN"));
     assert_eq!(client.call(1, handshake).await.error_code, 0);
-    let login = SaslAuthenticateRequest::default().with_auth_bytes(format!("\0user\0{key}").into());
-    assert_eq!(client.call(1, login).await.error_code, 0);
+    let authenticate_request =
+        SaslAuthenticateRequest::default().with_auth_bytes(format!("\0user\0{key}").into());
+    assert_eq!(client.call(1, authenticate_request).await.error_code, 0);
     client
 }
 
@@ -131,7 +132,7 @@ async fn audits_rejected_join() {
     let auditor = Client::connect(vec![format!("http://{}", node.config.listen.client)], options).unwrap();
     let auditor = auditor.with_api_key(&read_owner_key(&node).parse().unwrap());
     let mut audit_consumer = auditor.consumer(AUDIT_STREAM, ConsumerOptions::default()).unwrap();
-    let rejection = async {
+    let find_rejection_event = async {
         loop {
             let Item::Event(event) = audit_consumer.next().await.unwrap() else { continue };
             let record: AuditEvent = serde_json::from_slice(&event.value.unwrap()).unwrap();
@@ -140,20 +141,21 @@ async fn audits_rejected_join() {
             }
         }
     };
-    let record = tokio::time::timeout(TEST_TIMEOUT, rejection).await.expect("the rejection is recorded");
+    let record =
+        tokio::time::timeout(TEST_TIMEOUT, find_rejection_event).await.expect("the rejection is recorded");
     assert_eq!(record.principal.as_deref(), Some("service:mails"));
     assert_eq!(record.on.as_deref(), Some("default/orders@app"));
 }
 
 /// Repeats a request while it fails with NOT_COORDINATOR, as clients do. Returns the first other error code.
 async fn retry_until_coordinator(mut request: impl AsyncFnMut() -> i16) -> i16 {
-    let mut code = 0;
+    let mut error_code = 0;
     wait_until("the node coordinates the group", async || {
-        code = request().await;
-        code != ResponseError::NotCoordinator.code()
+        error_code = request().await;
+        error_code != ResponseError::NotCoordinator.code()
     })
     .await;
-    code
+    error_code
 }
 
 async fn restart(node: &mut TestNode) {
@@ -225,16 +227,16 @@ async fn member_that_left_is_not_restored() {
     let mut node = start_kafka_node().await;
     let mut client = connect(&node, &read_owner_key(&node)).await;
     let join_response = join_group(&mut client, "orders").await;
-    let leave = LeaveGroupRequest::default()
+    let leave_request = LeaveGroupRequest::default()
         .with_group_id(app_group())
         .with_member_id(join_response.member_id.clone());
-    assert_eq!(client.call(2, leave).await.error_code, 0);
+    assert_eq!(client.call(2, leave_request).await.error_code, 0);
     drop(client);
 
     restart(&mut node).await;
     let mut client = connect(&node, &read_owner_key(&node)).await;
-    let code = retry_until_coordinator(async || heartbeat(&mut client, &join_response).await).await;
-    assert_eq!(code, ResponseError::UnknownMemberId.code());
+    let error_code = retry_until_coordinator(async || heartbeat(&mut client, &join_response).await).await;
+    assert_eq!(error_code, ResponseError::UnknownMemberId.code());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -56,7 +56,7 @@ impl LatestByKeyReader {
     /// Reads until caught up. Returns the entries sorted by key, and the cursor.
     async fn read_until_caught_up(&mut self) -> (Vec<KeyValue>, From) {
         let (mut entries, mut next_offsets) = (Vec::new(), BTreeMap::new());
-        let mut advance = |lane: Option<v1::Lane>, first_offset, next_offset| {
+        let mut assert_contiguous = |lane: Option<v1::Lane>, first_offset, next_offset| {
             let previous_offset = next_offsets.insert(lane.unwrap().origin.unwrap().region, next_offset);
             assert!(
                 previous_offset.is_none_or(|previous_offset| previous_offset == first_offset),
@@ -66,11 +66,15 @@ impl LatestByKeyReader {
         loop {
             match self.next().await.unwrap() {
                 Response::Batch(batch) => {
-                    advance(batch.lane, batch.first_wanted, batch.base_offset + u64::from(batch.events));
+                    assert_contiguous(
+                        batch.lane,
+                        batch.first_wanted,
+                        batch.base_offset + u64::from(batch.events),
+                    );
                     let records = decode(batch.batch, &Limits::DEFAULT).unwrap();
                     entries.extend(records.map(|record| (record.event.key, record.event.value)));
                 }
-                Response::Skipped(skipped) => advance(skipped.lane, skipped.first, skipped.next),
+                Response::Skipped(skipped) => assert_contiguous(skipped.lane, skipped.first, skipped.next),
                 Response::Events(events) => {
                     entries.extend(events.events.into_iter().map(|event| (event.key, event.value)));
                 }
@@ -121,12 +125,12 @@ async fn reads_latest_per_key_then_new_events() {
     assert_eq!(events.read_until_caught_up().await.0, [keyless_entry, eu_entry, d]);
 
     us.create_stream("many", 1).await;
-    let mut keys = BatchBuilder::new(Codec::Lz4);
+    let mut batch_builder = BatchBuilder::new(Codec::Lz4);
     for number in 0..14_000_u32 {
         let key = Some(Bytes::copy_from_slice(&number.to_be_bytes()));
-        keys.push(&Event { key, ..Event::default() }).unwrap();
+        batch_builder.push(&Event { key, ..Event::default() }).unwrap();
     }
-    us.publish_batch(batch_request("many", 0, keys.build().unwrap())).await.unwrap();
+    us.publish_batch(batch_request("many", 0, batch_builder.build().unwrap())).await.unwrap();
     let mut reader = LatestByKeyReader::open(us, "many", None, Format::Unspecified).await;
     let error = reader.next().await.unwrap_err();
     assert_eq!(error.reason, Reason::InvalidArgument, "{error}");

@@ -13,7 +13,7 @@ use meridian_wire::{Message as _, Reason, v1};
 use crate::access::{
     self, create_service_account, owner_admin, read_owner_key, stream_settings, with_api_key,
 };
-use crate::subscribe::{AMPLE_CREDIT_BYTES, Reader, earliest};
+use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, earliest};
 use crate::support::*;
 
 const METERING_WINDOW: Duration = Duration::from_secs(1);
@@ -33,10 +33,10 @@ async fn start_metering(admin: &Admin) {
 /// Waits until the current and next metering windows are sealed in all regions, so that all usage so far has been
 /// reported.
 async fn wait_until_sealed(admin: &Admin) {
-    let target_ms = MidMonthClock.now().0 + 1000;
+    let seal_target_ms = MidMonthClock.now().0 + 1000;
     wait_until("the windows are sealed", async || {
         let regions = admin.metering().await.unwrap().regions;
-        !regions.is_empty() && regions.iter().all(|region| region.through_ms > target_ms)
+        !regions.is_empty() && regions.iter().all(|region| region.through_ms > seal_target_ms)
     })
     .await;
 }
@@ -61,8 +61,10 @@ async fn stored_bytes(admin: &Admin, stream: &str) -> u64 {
 
 /// Reads a stream from the start and returns the number of bytes received.
 async fn read_stream_bytes(node: &TestNode, stream: &str) -> u64 {
-    let (batches, _) =
-        Reader::open(node, stream, earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
+    let (batches, _) = SubscriptionReader::open(node, stream, earliest(), AMPLE_CREDIT_BYTES)
+        .await
+        .read_until_caught_up()
+        .await;
     batches.iter().map(|batch| batch.batch.len() as u64).sum()
 }
 
@@ -136,11 +138,11 @@ async fn attributes_traffic_to_principals() {
     wait_until_sealed(&owner).await;
 
     let bytes = stored_bytes(&owner, "orders").await;
-    let by_principal = async |meter| usage_by(&owner, "orders", meter, "principal").await;
-    assert_eq!(by_principal("ingress").await, [("service:shop".to_owned(), bytes)].into());
-    let egress = [("service:depot".to_owned(), 2 * bytes), ("user:owner".to_owned(), bytes)];
-    assert_eq!(by_principal("egress").await, egress.into());
-    assert_eq!(by_principal("requests").await["service:shop"], 1);
+    let usage_by_principal = async |meter| usage_by(&owner, "orders", meter, "principal").await;
+    assert_eq!(usage_by_principal("ingress").await, [("service:shop".to_owned(), bytes)].into());
+    let expected_egress = [("service:depot".to_owned(), 2 * bytes), ("user:owner".to_owned(), bytes)];
+    assert_eq!(usage_by_principal("egress").await, expected_egress.into());
+    assert_eq!(usage_by_principal("requests").await["service:shop"], 1);
     // The audit and usage streams have grown too, but are not billed.
     let by_tenant_request = v1::GetUsageRequest { by: vec!["tenant".into()], ..Default::default() };
     let rows = owner.usage(by_tenant_request).await.unwrap().rows;
@@ -164,9 +166,9 @@ async fn bills_short_lived_stream_until_deletion() {
 
     for admin in [&us, &eu] {
         wait_until_sealed(admin).await;
-        let expected = |region: &str| BTreeMap::from([(region.to_owned(), batch.len() as u64)]);
-        assert_eq!(usage_by(admin, "brief", "ingress", "region").await, expected("us"));
-        assert_eq!(usage_by(admin, "brief", "transfer", "region").await, expected("eu"));
+        let expected_usage = |region: &str| BTreeMap::from([(region.to_owned(), batch.len() as u64)]);
+        assert_eq!(usage_by(admin, "brief", "ingress", "region").await, expected_usage("us"));
+        assert_eq!(usage_by(admin, "brief", "transfer", "region").await, expected_usage("eu"));
     }
     let storage_usage =
         async || (total_usage(&us, "brief", "storage").await, total_usage(&us, "brief", "streams").await);
@@ -188,8 +190,10 @@ async fn trim_keeps_ingress_and_stops_storage_usage() {
     node.publish_values("orders", 0, &["one", "two"]).await;
     wait_until_sealed(&admin).await;
     let bytes = stored_bytes(&admin, "orders").await;
-    let (_, end) =
-        Reader::open(&node, "orders", earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
+    let (_, end) = SubscriptionReader::open(&node, "orders", earliest(), AMPLE_CREDIT_BYTES)
+        .await
+        .read_until_caught_up()
+        .await;
     admin.trim_stream("orders", &Cursor::from_bytes(&end).unwrap()).await.unwrap();
     wait_until("it is dropped", async || stored_bytes(&admin, "orders").await == 0).await;
     wait_until_sealed(&admin).await;
@@ -212,7 +216,7 @@ async fn restart_neither_loses_nor_duplicates_usage() {
     nodes[1].request_stop();
     nodes[1].wait_stopped().await;
     nodes[0].publish_values("orders", 0, &["one", "two"]).await;
-    let mut egress = read_stream_bytes(&nodes[0], "orders").await;
+    let mut expected_egress = read_stream_bytes(&nodes[0], "orders").await;
     nodes[0].request_stop();
     nodes[0].wait_stopped().await;
     let saved_reports_path = nodes[0].config.file.with_file_name("usage-reports");
@@ -220,10 +224,10 @@ async fn restart_neither_loses_nor_duplicates_usage() {
 
     futures::future::join_all(nodes.iter_mut().map(TestNode::restart)).await;
     nodes[0].publish_values("orders", 0, &["three"]).await;
-    egress += read_stream_bytes(&nodes[0], "orders").await;
+    expected_egress += read_stream_bytes(&nodes[0], "orders").await;
     wait_until_sealed(&us).await;
     assert_eq!(total_usage(&us, "orders", "ingress").await, stored_bytes(&us, "orders").await);
-    assert_eq!(total_usage(&us, "orders", "egress").await, egress);
+    assert_eq!(total_usage(&us, "orders", "egress").await, expected_egress);
     wait_until("the other region has what was saved", async || !saved_reports_path.exists()).await;
     assert_no_alarm(&us).await;
 }
@@ -238,10 +242,10 @@ async fn first_reading_time(node: &TestNode, bytes: u64) -> Option<u64> {
         credit_bytes: AMPLE_CREDIT_BYTES,
         ..Default::default()
     };
-    let (batches, _) = Reader::start(node, start).await.read_until_caught_up().await;
-    let records =
+    let (batches, _) = SubscriptionReader::start(node, start).await.read_until_caught_up().await;
+    let decode_records =
         |batch: v1::Batch| meridian_batch::decode(batch.batch, &meridian_batch::Limits::DEFAULT).unwrap();
-    batches.into_iter().flat_map(records).find_map(|record| {
+    batches.into_iter().flat_map(decode_records).find_map(|record| {
         let Frame::Readings(readings) = v1::UsageFrame::decode(record.event.value?).ok()?.frame? else {
             return None;
         };

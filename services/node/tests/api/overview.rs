@@ -38,10 +38,10 @@ fn find_link<'a>(overview: &'a v1::GetWorldResponse, origin: &str, region: &str)
 /// Moves the node of region `us-too` into region `us`.
 fn merge_us_regions(config: &mut NodeConfig) {
     let us = RegionName::new("us").unwrap();
-    let is_second = |region: &RegionName| region.as_str() == "us-too";
-    config.cluster.regions.retain(|region| !is_second(&region.name));
+    let is_second_us_region = |region: &RegionName| region.as_str() == "us-too";
+    config.cluster.regions.retain(|region| !is_second_us_region(&region.name));
     let nodes = config.cluster.nodes.iter_mut().map(|node| &mut node.region);
-    for region in nodes.chain([&mut config.node.region]).filter(|region| is_second(region)) {
+    for region in nodes.chain([&mut config.node.region]).filter(|region| is_second_us_region(region)) {
         *region = us.clone();
     }
 }
@@ -77,9 +77,9 @@ async fn overview_covers_all_regions_and_keeps_last_report() {
         assert!(usage.disk_free_bytes < usage.disk_bytes && usage.stored_bytes > 0, "{usage:?}");
         assert!(usage.started_at_ms > 0 && usage.started_at_ms < snapshot.at_ms, "{usage:?}");
     }
-    let without_history =
+    let overview_without_history =
         nodes[0].cluster().get_world(v1::GetWorldRequest::default()).await.unwrap().into_inner();
-    assert!(without_history.regions.iter().all(|region| region.history.is_empty()));
+    assert!(overview_without_history.regions.iter().all(|region| region.history.is_empty()));
 
     nodes[2].request_stop();
     nodes[2].wait_stopped().await;
@@ -134,14 +134,17 @@ async fn reports_disk_file_and_memory_condition() {
         info.condition.unwrap()
     };
     let info = get_node(true).await;
-    let syncs = info.disk_syncs.expect("the disk was probed");
-    assert!(syncs.count > 0 && syncs.median_us > 0 && syncs.p99_us >= syncs.median_us, "{syncs:?}");
+    let disk_syncs = info.disk_syncs.expect("the disk was probed");
+    assert!(
+        disk_syncs.count > 0 && disk_syncs.median_us > 0 && disk_syncs.p99_us >= disk_syncs.median_us,
+        "{disk_syncs:?}"
+    );
     assert!(info.asked_at_ms > 0 && info.answered_at_ms >= info.asked_at_ms);
     assert!(info.open_files < info.most_open_files && info.open_files.is_some(), "{info:?}");
     assert!(info.memory_bound_bytes.is_some() && info.memory_bytes.is_some(), "{info:?}");
     assert!(info.max_feature_level >= 5 && info.quarantined_frames == 0 && info.certificates.is_empty());
     assert!(
-        get_node(false).await.disk_syncs.is_some_and(|latest_syncs| latest_syncs.count >= syncs.count),
+        get_node(false).await.disk_syncs.is_some_and(|latest_syncs| latest_syncs.count >= disk_syncs.count),
         "it is remembered"
     );
     let snapshot = get_overview(&node).await;
@@ -159,9 +162,10 @@ impl LegacyProxy {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let upstream: Arc<Mutex<Option<Channel>>> = Arc::default();
-        let target = upstream.clone();
-        let forward = move |request: Request| {
-            let channel = target.lock().clone().filter(|_| !request.uri().path().contains("WorldService"));
+        let shared_upstream = upstream.clone();
+        let forward_request = move |request: Request| {
+            let channel =
+                shared_upstream.lock().clone().filter(|_| !request.uri().path().contains("WorldService"));
             async move {
                 let Some(mut channel) = channel else { return Status::unimplemented("").into_http::<Body>() };
                 let response = async {
@@ -172,7 +176,7 @@ impl LegacyProxy {
             }
         };
         let mut routes = Routes::default();
-        *routes.axum_router_mut() = Router::new().fallback(forward);
+        *routes.axum_router_mut() = Router::new().fallback(forward_request);
         let incoming = TcpListenerStream::new(listener);
         tokio::spawn(Server::builder().add_routes(routes).serve_with_incoming(incoming));
         Self { address, upstream }

@@ -21,7 +21,8 @@ fn read_client(node: &TestNode) -> ReadServiceClient<Channel> {
     ReadServiceClient::new(endpoint.connect_lazy())
 }
 
-/// A call header that identifies the node to itself, because it is the only member of its region.
+/// Builds the header of a peer read call. The node is both the sender and the target, because it is alone in its
+/// region.
 async fn read_call(node: &TestNode) -> v1::ReadCall {
     let topology = node.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
     let from = v1::Hello {
@@ -97,7 +98,7 @@ async fn serves_local_shards_and_reports_others() {
     let request = v1::ReadLatestRequest { call: call.clone(), stream_id: stream.id, shards: shards.clone() };
     assert_eq!(client.read_latest(request).await.unwrap().into_inner(), extents);
 
-    let mut read = async |lane: Option<v1::Lane>, from, max_bytes| {
+    let mut read_lane = async |lane: Option<v1::Lane>, from, max_bytes| {
         let request = v1::ReadLaneRequest { call: call.clone(), lane, from, max_bytes };
         let mut responses = client.read_lane(request).await.map_err(api_error)?.into_inner();
         let (mut base_offsets, mut end) = (Vec::new(), None);
@@ -110,11 +111,11 @@ async fn serves_local_shards_and_reports_others() {
         }
         Ok::<_, meridian_wire::ApiError>((base_offsets, end))
     };
-    assert_eq!(read(lane, 0, 1 << 20).await, Ok((vec![0, 1, 2], Some(3))));
-    assert_eq!(read(lane, 1, 1).await, Ok((vec![1], Some(3))), "one at least");
-    assert_eq!(read(lane, 9, 1 << 20).await, Ok((vec![], Some(3))));
+    assert_eq!(read_lane(lane, 0, 1 << 20).await, Ok((vec![0, 1, 2], Some(3))));
+    assert_eq!(read_lane(lane, 1, 1).await, Ok((vec![1], Some(3))), "one at least");
+    assert_eq!(read_lane(lane, 9, 1 << 20).await, Ok((vec![], Some(3))));
     let foreign_lane = lane.map(|lane| v1::Lane { origin: Some(foreign_shard.origin.into()), ..lane });
-    assert_eq!(read(foreign_lane, 0, 1).await.unwrap_err().reason, meridian_wire::Reason::NotReady);
+    assert_eq!(read_lane(foreign_lane, 0, 1).await.unwrap_err().reason, meridian_wire::Reason::NotReady);
 
     let request = v1::ReadDigestRequest { call: call.clone(), lane, start: 0, end: 3 };
     let digest = client.read_digest(request).await.unwrap().into_inner();
@@ -123,10 +124,10 @@ async fn serves_local_shards_and_reports_others() {
 
     // Digest several ranges at once. Lanes that the node does not serve are reported as unreachable, also by
     // `ClusterService`.
-    let range = |lane| v1::LaneRange { lane, start: 0, end: 3, of_batches: false };
+    let lane_range = |lane| v1::LaneRange { lane, start: 0, end: 3, of_batches: false };
     let request = v1::ReadDigestsRequest {
         call: call.clone(),
-        ranges: vec![range(foreign_lane), range(lane), range(lane)],
+        ranges: vec![lane_range(foreign_lane), lane_range(lane), lane_range(lane)],
     };
     let mut outcomes = collect_digests(client.read_digests(request).await.unwrap().into_inner()).await;
     assert!(matches!(outcomes.remove(&0), Some(Outcome::Unreachable(_))));
@@ -135,21 +136,21 @@ async fn serves_local_shards_and_reports_others() {
     assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), expected_digests);
     let request = v1::DigestLanesRequest {
         stream: Some(stream_ref("a")),
-        ranges: vec![range(foreign_lane), range(lane), range(lane)],
+        ranges: vec![lane_range(foreign_lane), lane_range(lane), lane_range(lane)],
     };
     let mut outcomes =
         collect_digests(node.cluster().digest_lanes(request).await.unwrap().into_inner()).await;
     assert!(matches!(outcomes.remove(&0), Some(Outcome::Unreachable(_))));
     assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), expected_digests);
     let other = lane.map(|lane| v1::Lane { stream_id: stream.id + 1, ..lane });
-    let request = v1::DigestLanesRequest { stream: Some(stream_ref("a")), ranges: vec![range(other)] };
+    let request = v1::DigestLanesRequest { stream: Some(stream_ref("a")), ranges: vec![lane_range(other)] };
     let result = node.cluster().digest_lanes(request).await.map(drop).map_err(api_error);
     assert_eq!(result.unwrap_err().reason, meridian_wire::Reason::InvalidArgument);
 
-    // A lane watch first lists the node's shards, then reports this stream's lanes as they get new events.
+    // `WatchLanes` first lists the node's shards, then reports each of the stream's lanes when it gets new events.
     let (requests, request_receiver) = mpsc::channel(4);
-    let watch = v1::WatchLanesRequest { call, stream_id: stream.id, watch: shards, leave: vec![] };
-    requests.send(watch).await.unwrap();
+    let watch_request = v1::WatchLanesRequest { call, stream_id: stream.id, watch: shards, leave: vec![] };
+    requests.send(watch_request).await.unwrap();
     let mut updates = client.watch_lanes(ReceiverStream::new(request_receiver)).await.unwrap().into_inner();
     let mut next_report = async || {
         let response =
@@ -174,21 +175,22 @@ async fn serves_local_shards_and_reports_others() {
         (2..64).map(Partition).find(|partition| shard_of(StreamId(stream.id), *partition, SHARD_COUNT) != no);
     let other = other.expect("a partition of another shard").0;
     let settings = Some(v1::StreamSettings { partitions: 64, ..v1::StreamSettings::default() });
-    let update = v1::UpdateStreamRequest {
+    let update_request = v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
         settings,
         expected_version: 0,
         has_region_retention: true,
         has_min_regions: true,
     };
-    node.streams().update_stream(update).await.unwrap();
-    let leave =
+    node.streams().update_stream(update_request).await.unwrap();
+    let unwatch_request =
         v1::WatchLanesRequest { leave: shard_refs(&[unwatched_shard]), ..v1::WatchLanesRequest::default() };
-    requests.send(leave).await.unwrap();
+    requests.send(unwatch_request).await.unwrap();
     // The response to another watch request confirms that the removal has been processed.
     let rewatched_shards = shard_refs(&shards_without(unwatched_shard)[..1]);
-    let watch = v1::WatchLanesRequest { watch: rewatched_shards.clone(), ..v1::WatchLanesRequest::default() };
-    requests.send(watch).await.unwrap();
+    let watch_request =
+        v1::WatchLanesRequest { watch: rewatched_shards.clone(), ..v1::WatchLanesRequest::default() };
+    requests.send(watch_request).await.unwrap();
     assert_eq!(next_report().await.here, rewatched_shards);
     node.publish_values("a", 1, &["five"]).await;
     node.publish_values("a", other, &["six"]).await;

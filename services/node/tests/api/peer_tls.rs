@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use hyper_util::rt::TokioIo;
 use meridian_node::config::{NodeConfig, PeerMode, Span, TlsSection};
 use meridian_tls::{
-    Authority, CertificateNames, ClientTls, NodeName, ServerIdentity, Subject, TlsFiles, Validity,
+    CertificateAuthority, CertificateNames, CertificateSubject, ClientTls, NodeName, ServerIdentity,
+    TlsFiles, Validity,
 };
 use meridian_types::{ClusterUuid, NodeId, RegionName};
 use meridian_wire::v1::address_service_client::AddressServiceClient;
@@ -24,20 +25,20 @@ use crate::support::{TestNode, api_error, assert_reason, publish_request, value_
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-fn new_authority() -> Authority {
-    Authority::new("example.com", Validity::lasting(DAY)).unwrap()
+fn new_authority() -> CertificateAuthority {
+    CertificateAuthority::new("example.com", Validity::lasting(DAY)).unwrap()
 }
 
 /// Issues a node certificate into `dir`.
-fn issue_certificate(authority: &Authority, dir: &Path, name: NodeName) -> TlsFiles {
+fn issue_certificate(authority: &CertificateAuthority, dir: &Path, name: NodeName) -> TlsFiles {
     let ca = dir.join("ca.crt");
     std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
-    let issued = authority.issue(&Subject::Node(name), Validity::lasting(DAY)).unwrap();
+    let issued = authority.issue(&CertificateSubject::Node(name), Validity::lasting(DAY)).unwrap();
     TlsFiles { ca: Some(ca), ..issued.write(dir, &format!("node-{}", name.node)).unwrap() }
 }
 
 /// Configures a node to require TLS between nodes.
-fn enable_peer_tls(authority: &Authority, config: &mut NodeConfig) {
+fn enable_peer_tls(authority: &CertificateAuthority, config: &mut NodeConfig) {
     let name = NodeName { cluster: config.cluster.uuid, node: config.node.id };
     let files = issue_certificate(authority, config.file.parent().unwrap(), name);
     config.tls = TlsSection {
@@ -74,13 +75,13 @@ async fn mirroring_survives_connection_renewal() {
     })
     .await;
     nodes[0].create_stream("orders", 1).await;
-    let (start, mut count) = (Instant::now(), 0);
+    let (start, mut published_count) = (Instant::now(), 0);
     while start.elapsed() < Duration::from_secs(5) {
         nodes[0].publish_values("orders", 0, &["a", "b", "c"]).await;
-        count += 3;
+        published_count += 3;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    wait_until("eu has it all", async || nodes[1].end_offset("orders", 0).await == count).await;
+    wait_until("eu has it all", async || nodes[1].end_offset("orders", 0).await == published_count).await;
     // Wait, because the link may be renewing its connection at this moment.
     wait_until("the link is live", async || nodes[1].metric("meridian_link_live{source=\"us\"}").await == 1)
         .await;
@@ -106,27 +107,30 @@ async fn publishes_survive_peer_connection_renewal() {
     })
     .await;
     nodes[0].create_stream("orders", 8).await;
-    let handshakes = async || nodes[0].metric("meridian_handshakes{listener=\"peer\"}").await;
-    let (handshakes_before, start) = (handshakes().await, Instant::now());
+    let handshake_count = async || nodes[0].metric("meridian_handshakes{listener=\"peer\"}").await;
+    let (handshakes_before, start) = (handshake_count().await, Instant::now());
     let publishers = (0..8).map(|partition| {
         let mut events = nodes[partition as usize % 2].events();
         tokio::spawn(async move {
-            let mut count = 0;
+            let mut published_count = 0;
             while start.elapsed() < Duration::from_secs(6) {
                 let event = v1::Event { partition: Some(partition), ..value_event("x") };
                 events.publish(publish_request("orders", vec![event])).await.unwrap();
-                count += 1;
+                published_count += 1;
             }
-            count
+            published_count
         })
     });
     for (partition, publisher) in (0..).zip(publishers.collect::<Vec<_>>()) {
-        let count = publisher.await.unwrap();
-        assert!(count > 20, "{count}");
-        assert!(handshakes().await >= handshakes_before + 8, "two streams of words, five times or more each");
+        let published_count = publisher.await.unwrap();
+        assert!(published_count > 20, "{published_count}");
+        assert!(
+            handshake_count().await >= handshakes_before + 8,
+            "two streams of words, five times or more each"
+        );
         wait_until("both have it", async || {
-            nodes[0].end_offset("orders", partition).await == count
-                && nodes[1].end_offset("orders", partition).await == count
+            nodes[0].end_offset("orders", partition).await == published_count
+                && nodes[1].end_offset("orders", partition).await == published_count
         })
         .await;
     }
@@ -185,10 +189,13 @@ async fn greeting_must_match_certificate() {
         AddressServiceClient::new(node_two_channel.clone()).check_addresses(hello.clone()).await;
     rejected("check_addresses", address_check_result.map(drop));
     let call = Some(v1::ReadCall { from: Some(hello), to_node: 1 });
-    let read = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
-    rejected("read", ReadServiceClient::new(node_two_channel.clone()).read_extents(read).await.map(drop));
-    let vote = v1::RaftVoteRequest { header: Some(header), ..v1::RaftVoteRequest::default() };
-    rejected("vote", RaftServiceClient::new(node_two_channel).vote(vote).await.map(drop));
+    let read_request = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
+    rejected(
+        "read",
+        ReadServiceClient::new(node_two_channel.clone()).read_extents(read_request).await.map(drop),
+    );
+    let vote_request = v1::RaftVoteRequest { header: Some(header), ..v1::RaftVoteRequest::default() };
+    rejected("vote", RaftServiceClient::new(node_two_channel).vote(vote_request).await.map(drop));
 
     // Clients from another cluster, and plaintext clients, fail at the TLS handshake.
     let foreign_peer = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
@@ -218,7 +225,7 @@ async fn rejects_calls_forwarded_by_removed_node() {
     let (dir, cluster) = (node.config.file.parent().unwrap(), node.config.cluster.uuid);
     let node_two_channel =
         peer_channel(&node, issue_certificate(&authority, dir, NodeName { cluster, node: NodeId(2) }));
-    let forward = async || {
+    let forward_call = async || {
         let mut request = Request::new(v1::GetTopologyRequest {});
         for (key, value) in [(NODE_METADATA_KEY, "1".to_owned()), (CLUSTER_METADATA_KEY, cluster.to_string())]
         {
@@ -239,23 +246,23 @@ async fn rejects_calls_forwarded_by_removed_node() {
         ..v1::AddNodeRequest::default()
     };
     node.cluster().add_node(add_node_request).await.unwrap();
-    forward().await.unwrap();
+    forward_call().await.unwrap();
     node.cluster().remove_node(v1::RemoveNodeRequest { node: 2 }).await.unwrap();
-    assert_reason(forward().await, Reason::NodeRemoved, "its certificate is still good");
+    assert_reason(forward_call().await, Reason::NodeRemoved, "its certificate is still good");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_revoked_certificate_reports_cut_off() {
     let authority = new_authority();
     let dir = tempfile::tempdir().unwrap();
-    let crl = dir.path().join("ca.crl");
-    let revoke = |revoked: &[CertificateNames]| {
-        std::fs::write(&crl, authority.sign_revocation_list(None, revoked).unwrap()).unwrap();
+    let crl_path = dir.path().join("ca.crl");
+    let write_revocation_list = |revoked: &[CertificateNames]| {
+        std::fs::write(&crl_path, authority.sign_revocation_list(None, revoked).unwrap()).unwrap();
     };
-    revoke(&[]);
+    write_revocation_list(&[]);
     let nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| {
         enable_peer_tls(&authority, config);
-        config.tls.peer_crl = Some(crl.clone());
+        config.tls.peer_crl = Some(crl_path.clone());
     })
     .await;
     let is_cut_off = async |index: usize| {
@@ -273,7 +280,9 @@ async fn node_with_revoked_certificate_reports_cut_off() {
         !is_cut_off(0).await && !is_cut_off(1).await && !is_cut_off(2).await
     })
     .await;
-    revoke(&[CertificateNames::from_file(nodes[0].config.tls.peer_cert.as_ref().unwrap()).unwrap()]);
+    write_revocation_list(&[
+        CertificateNames::from_file(nodes[0].config.tls.peer_cert.as_ref().unwrap()).unwrap()
+    ]);
     wait_until("the revoked one hears none", async || is_cut_off(0).await).await;
     wait_until("the other nodes are connected", async || !is_cut_off(1).await && !is_cut_off(2).await).await;
 }

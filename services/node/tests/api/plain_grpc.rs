@@ -37,8 +37,8 @@ impl PlainReader {
         response.unwrap().expect("the stream stays open").response.unwrap()
     }
 
-    /// Reads until caught up. Returns the events with their partitions, the final cursor, and the number of earlier
-    /// marks.
+    /// Reads until caught up. Returns the events with their partitions, the final cursor, and the number of cursor
+    /// messages (marks) before it.
     async fn read_events(&mut self) -> (Vec<(u32, v1::StoredEvent)>, From, usize) {
         let (mut events, mut marks) = (Vec::new(), 0);
         loop {
@@ -138,14 +138,14 @@ async fn reads_events_without_batch_decoder() {
     let (mut events, end_cursor, _) = reader.read_events().await;
     events.sort_by_key(|(partition, event)| (*partition, event.offset));
     assert_eq!(events.len(), 5001);
-    let expected = v1::StoredEvent {
+    let expected_event = v1::StoredEvent {
         offset: 0,
         timestamp_ms: 7,
         key: Some("ada".into()),
         value: Some("one".into()),
         headers: vec![header],
     };
-    assert_eq!(events.pop(), Some((1, expected)));
+    assert_eq!(events.pop(), Some((1, expected_event)));
     for (number, (partition, event)) in events.iter().enumerate() {
         assert_eq!((*partition, event.offset, event.timestamp_ms), (0, number as u64, number as u64));
         assert_eq!(
@@ -196,7 +196,7 @@ async fn sends_cursors_while_events_flow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_subscription_sends_keepalive_marks() {
+async fn idle_subscription_sends_cursor_as_keepalive() {
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
     // One reader is caught up, and the other has no credit.

@@ -97,8 +97,8 @@ async fn pipelined_batches_keep_their_order() {
         acked_offsets.push((response.request_id, first_position.offset));
     }
     acked_offsets.sort_unstable();
-    let expected: Vec<_> = (0..600).map(|id| (id, id / 3 * 2)).collect();
-    assert_eq!(acked_offsets, expected);
+    let expected_offsets: Vec<_> = (0..600).map(|id| (id, id / 3 * 2)).collect();
+    assert_eq!(acked_offsets, expected_offsets);
 }
 
 /// A call releases all of its publish memory budget, however many messages it sends and however long the stream name
@@ -115,7 +115,7 @@ async fn long_batch_stream_releases_its_budget() {
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut responses = node.events().publish_batches(outgoing).await.unwrap().into_inner();
     let batch = batch_of(&["x"], None);
-    let sender = tokio::spawn({
+    let sender_task = tokio::spawn({
         let name = name.clone();
         async move {
             for id in 0..5000 {
@@ -129,7 +129,7 @@ async fn long_batch_stream_releases_its_budget() {
     for _ in 0..5000 {
         responses.message().await.unwrap().unwrap();
     }
-    let _open = sender.await.unwrap();
+    let _open_request_stream = sender_task.await.unwrap();
     wait_until("no bytes stay behind", async || node.metric("meridian_request_bytes_in_hand").await == 0)
         .await;
 }

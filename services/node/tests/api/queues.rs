@@ -116,9 +116,9 @@ async fn concurrent_workers_handle_each_job_once() {
     node.create_stream("jobs", 3).await;
     for partition in 0..3 {
         // Publish one batch, to show that its events are distributed individually.
-        let event =
+        let job_event =
             |job| v1::Event { partition: Some(partition), ..value_event(&format!("{partition}/{job}")) };
-        node.publish(publish_request("jobs", (0..40).map(event).collect())).await.unwrap();
+        node.publish(publish_request("jobs", (0..40).map(job_event).collect())).await.unwrap();
     }
     let (barrier, settled_count) = (Arc::new(Barrier::new(6)), Arc::new(AtomicUsize::new(0)));
     let workers = (0..6).map(|number| {
@@ -260,7 +260,8 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
     for tries in 1..=2 {
         let mut leased_event = receive_one(&node, receive_request("a")).await;
         if leased_value(&leased_event) == b"impossible" {
-            // The `impossible` job was delivered first, because the failing job is waiting for its retry.
+            // The job with the value `impossible` is delivered while the other job waits for its retry. Reject it
+            // permanently.
             settle(queues(&node), &leased_event, Outcome::Reject("no such customer".into())).await.unwrap();
             leased_event = receive_one(&node, receive_request("a")).await;
         }
@@ -290,11 +291,11 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
             (dead_letter.value.clone().unwrap().to_vec(), actual_dead_letters)
         })
         .collect();
-    let expected = [
+    let expected_dead_letters = [
         (b"fails".to_vec(), ["0", "2", "the bank is closed"].map(str::to_owned)),
         (b"impossible".to_vec(), ["1", "1", "no such customer"].map(str::to_owned)),
     ];
-    assert_eq!((dead_letters.len(), actual_dead_letters), (2, BTreeSet::from(expected)));
+    assert_eq!((dead_letters.len(), actual_dead_letters), (2, BTreeSet::from(expected_dead_letters)));
     assert_eq!((state_at(&node, 0).await, state_at(&node, 1).await), (State::Dead, State::Dead));
 
     assert_eq!(redrive(&node, "one").await, (2, 0));
@@ -328,8 +329,8 @@ async fn redrives_from_all_dead_letter_streams_until_deleted() {
     node.publish_values("jobs", 0, &["a", "b"]).await;
     let has_counts = async |events: u64, dead: u64, lost: u64| {
         let group = get_group(&node).await;
-        let counts = group.queue_counts.unwrap();
-        (group.lag.unwrap().events, counts.dead, counts.lost) == (events, dead, lost)
+        let queue_counts = group.queue_counts.unwrap();
+        (group.lag.unwrap().events, queue_counts.dead, queue_counts.lost) == (events, dead, lost)
     };
     for (dead, stream) in (1..).zip(["one", "two"]) {
         node.create_stream(stream, 1).await;
@@ -349,8 +350,8 @@ async fn redrives_from_all_dead_letter_streams_until_deleted() {
         read_all(&node, "two").await.len() == 2 && has_counts(0, 1, 0).await
     })
     .await;
-    let delete = v1::DeleteStreamRequest { stream: Some(stream_ref("two")), ..Default::default() };
-    node.streams().delete_stream(delete).await.unwrap();
+    let delete_request = v1::DeleteStreamRequest { stream: Some(stream_ref("two")), ..Default::default() };
+    node.streams().delete_stream(delete_request).await.unwrap();
     wait_until("its letter is gone", async || has_counts(0, 0, 1).await).await;
     node.create_stream("two", 1).await;
     assert_eq!(redrive(&node, "").await, (0, 0));
@@ -359,8 +360,9 @@ async fn redrives_from_all_dead_letter_streams_until_deleted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn trimmed_dead_letters_are_not_counted() {
-    let interval = Span::millis(100);
-    let node = TestNode::start_with(|config| config.storage.retention_check_every = interval).await;
+    let retention_check_interval = Span::millis(100);
+    let node =
+        TestNode::start_with(|config| config.storage.retention_check_every = retention_check_interval).await;
     node.create_stream("jobs", 1).await;
     let dead_letter_stream = StreamId(node.create_stream("dead", 1).await.id);
     put_queue(&node, v1::QueueSettings { dead_letters: "dead".into(), ..Default::default() }).await;
@@ -374,9 +376,9 @@ async fn trimmed_dead_letters_are_not_counted() {
     for (first_kept_offset, remaining_count) in [(1, 1), (2, 0)] {
         let mut trim_cursor = Cursor::start(dead_letter_stream);
         trim_cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(first_kept_offset));
-        let trim =
+        let trim_request =
             v1::TrimStreamRequest { stream: Some(stream_ref("dead")), before: trim_cursor.to_bytes().into() };
-        node.streams().trim_stream(trim).await.unwrap();
+        node.streams().trim_stream(trim_request).await.unwrap();
         wait_until("a letter is gone", async || {
             get_group(&node).await.queue_counts.unwrap().dead == remaining_count
         })
@@ -445,16 +447,16 @@ async fn rejects_mixing_queues_and_consumer_groups() {
     let node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     put_queue(&node, v1::QueueSettings::default()).await;
-    let heartbeat = |group: &str| v1::HeartbeatRequest {
+    let heartbeat_request = |group: &str| v1::HeartbeatRequest {
         stream: Some(stream_ref("jobs")),
         group: group.into(),
         member: "m".into(),
         ..v1::HeartbeatRequest::default()
     };
-    let result = groups(&node).heartbeat(heartbeat("billing")).await.map_err(api_error);
+    let result = groups(&node).heartbeat(heartbeat_request("billing")).await.map_err(api_error);
     let error = assert_reason(result, Reason::InvalidArgument, "it is a queue");
     assert!(error.message.contains("work queue"), "{error}");
-    groups(&node).heartbeat(heartbeat("mail")).await.unwrap();
+    groups(&node).heartbeat(heartbeat_request("mail")).await.unwrap();
     let result =
         receive(queues(&node), v1::ReceiveRequest { group: "mail".into(), ..receive_request("a") }).await;
     let error = assert_reason(result, Reason::InvalidArgument, "it is a consumer group");
@@ -475,8 +477,10 @@ async fn cannot_delete_queue_with_waiting_worker() {
     let node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     let pending_receive = tokio::spawn(receive(queues(&node), receive_request("a")));
-    let get = || v1::GetGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
-    wait_until("the worker has made it", async || groups(&node).get_group(get()).await.is_ok()).await;
+    let get_group_request =
+        || v1::GetGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
+    wait_until("the worker has made it", async || groups(&node).get_group(get_group_request()).await.is_ok())
+        .await;
     let request = || v1::DeleteGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
     let delete = async || groups(&node).delete_group(request()).await.map(drop).map_err(api_error);
     assert_reason(delete().await, Reason::GroupInUse, "the queue would start over");
@@ -494,9 +498,9 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
         .unwrap();
     let mut trim_cursor = Cursor::start(StreamId(stream));
     trim_cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(2));
-    let trim =
+    let trim_request =
         v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: trim_cursor.to_bytes().into() };
-    node.streams().trim_stream(trim).await.unwrap();
+    node.streams().trim_stream(trim_request).await.unwrap();
     node.publish_values("jobs", 0, &["new"]).await;
     let new_job = receive_one(&node, receive_request("a")).await;
     assert_eq!(leased_value(&new_job), b"new");
@@ -511,12 +515,12 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
         queues(&node).redrive(redrive()).await.unwrap().into_inner().redriven == 1
     })
     .await;
-    let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Latest(v1::Latest {})) });
-    let reset = v1::ResetGroupRequest {
+    let reset_target = Some(v1::GroupStart { from: Some(v1::group_start::From::Latest(v1::Latest {})) });
+    let reset_request = v1::ResetGroupRequest {
         stream: Some(stream_ref("jobs")),
         group: "billing".into(),
-        to,
+        to: reset_target,
         dry_run: true,
     };
-    assert_eq!(groups(&node).reset_group(reset).await.unwrap().into_inner().skipped, 1);
+    assert_eq!(groups(&node).reset_group(reset_request).await.unwrap().into_inner().skipped, 1);
 }

@@ -99,8 +99,8 @@ async fn quota_error_has_limit_excess_and_retry_time() {
         Reason::QuotaExceeded,
         "it is not paid",
     );
-    let details = ["subject", "quota", "limit"].map(|key| error.metadata[key].as_str());
-    assert_eq!(details, ["tenant:default", "ingress_bytes_per_second", "100"]);
+    let error_details = ["subject", "quota", "limit"].map(|key| error.metadata[key].as_str());
+    assert_eq!(error_details, ["tenant:default", "ingress_bytes_per_second", "100"]);
     assert!((50 * KIB..101 * KIB).contains(&error.metadata["excess"].parse().unwrap()), "{error}");
     assert_eq!(error.retry_after, Some(Duration::from_secs(5)));
     let batch = batch_request("orders", 0, batch_of(&["one"], None));
@@ -108,8 +108,8 @@ async fn quota_error_has_limit_excess_and_retry_time() {
     assert_eq!(node.end_offset("orders", 0).await, 1);
     assert_eq!(next_batch(&mut open_read(node.connect(), stream_ref("orders")).await).await.events, 1);
 
-    let metric = limited_metric("ingress_bytes_per_second");
-    wait_until("both are counted", async || node.metric(&metric).await == 2).await;
+    let metric_name = limited_metric("ingress_bytes_per_second");
+    wait_until("both are counted", async || node.metric(&metric_name).await == 2).await;
     wait_until("it is shown", async || {
         node.publish(publish_of_size("orders", 1)).await.unwrap_err();
         quota_status(&admin).await.reached == ["ingress_bytes_per_second"]
@@ -154,14 +154,14 @@ async fn new_quota_applies_to_open_stream() {
     let (batches, outgoing) = mpsc::channel(1);
     let mut responses =
         node.events().publish_batches(ReceiverStream::new(outgoing)).await.unwrap().into_inner();
-    let mut publish = async || {
+    let mut publish_batch = async || {
         batches.send(batch_request("orders", 0, batch_of(&["one"], None))).await.unwrap();
         responses.message().await.map_err(api_error)
     };
-    publish().await.unwrap();
+    publish_batch().await.unwrap();
     set_quota(&client(&node).admin(), v1::Quota { requests_per_second: Some(0), ..default_tenant_quota() })
         .await;
-    let error = assert_reason(publish().await, Reason::QuotaExceeded, "0 allows nothing");
+    let error = assert_reason(publish_batch().await, Reason::QuotaExceeded, "0 allows nothing");
     assert_eq!(
         (error.metadata["quota"].as_str(), node.end_offset("orders", 0).await),
         ("requests_per_second", 1)
@@ -213,16 +213,16 @@ async fn worker_over_quota_can_settle_but_not_receive() {
     }
     set_quota(&client(&node).admin(), egress_quota(100)).await;
     let (mut queues, stream) = (QueueServiceClient::new(node.channel.clone()), Some(stream_ref("jobs")));
-    let receive = v1::ReceiveRequest {
+    let receive_request = v1::ReceiveRequest {
         stream: stream.clone(),
         group: "billing".into(),
         max_events: 1,
         wait_ms: 20_000,
         ..v1::ReceiveRequest::default()
     };
-    let leased_job = queues.receive(receive.clone()).await.unwrap().into_inner().events.remove(0);
+    let leased_job = queues.receive(receive_request.clone()).await.unwrap().into_inner().events.remove(0);
     assert_reason(
-        queues.receive(receive).await.map_err(api_error),
+        queues.receive(receive_request).await.map_err(api_error),
         Reason::QuotaExceeded,
         "it has had its bytes",
     );
@@ -350,12 +350,12 @@ async fn counts_only_batches_and_subscriptions_as_requests() {
         let published = node.publish_batch(batch_request("orders", 0, batch.clone())).await.unwrap();
         assert_eq!(published.duplicate, is_retry);
     }
-    let poll = v1::ReceiveRequest {
+    let poll_request = v1::ReceiveRequest {
         stream: Some(stream_ref("idle")),
         group: "billing".into(),
         ..Default::default()
     };
-    QueueServiceClient::new(node.channel.clone()).receive(poll).await.unwrap();
+    QueueServiceClient::new(node.channel.clone()).receive(poll_request).await.unwrap();
     next_batch(&mut open_read(node.connect(), stream_ref("orders")).await).await;
     let (request, mut usage) = (v1::GetUsageRequest::default(), v1::UsageRow::default().counted);
     wait_until("the reading is in the books", async || {
@@ -376,14 +376,14 @@ async fn queue_read_ahead_is_not_billed() {
     for _ in 0..3 {
         node.publish(publish_of_size("jobs", KIB)).await.unwrap();
     }
-    let receive = v1::ReceiveRequest {
+    let receive_request = v1::ReceiveRequest {
         stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         max_events: 1,
         wait_ms: 20_000,
         ..v1::ReceiveRequest::default()
     };
-    QueueServiceClient::new(node.channel.clone()).receive(receive).await.unwrap();
+    QueueServiceClient::new(node.channel.clone()).receive(receive_request).await.unwrap();
     let mut usage = v1::UsageRow::default().counted;
     wait_until("the event is in the books", async || {
         let mut rows = admin.usage(v1::GetUsageRequest::default()).await.unwrap().rows;

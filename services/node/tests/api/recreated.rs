@@ -57,7 +57,7 @@ async fn stale_stream_id_reports_recreation() {
     let unknown_id_request = v1::PublishRequest { stream_id: new_stream_id + 1, ..current_request };
     assert_reason(node.publish(unknown_id_request).await, StreamNotFound, "an unknown stream");
 
-    let subscribe = async |stream_id| {
+    let subscribe_with_id = async |stream_id| {
         let from = Some(From::Cursor(Cursor::start(StreamId(old_stream_id)).to_bytes().into()));
         let start = v1::SubscribeStart {
             stream: Some(stream_ref("a")),
@@ -69,9 +69,9 @@ async fn stale_stream_id_reports_recreation() {
         let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
         node.events().subscribe(tokio_stream::once(start)).await.map(|_| ()).map_err(api_error)
     };
-    let error = assert_reason(subscribe(0).await, BadCursor, "a cursor of the deleted one");
+    let error = assert_reason(subscribe_with_id(0).await, BadCursor, "a cursor of the deleted one");
     assert!(error.message.contains("deleted and created again"), "{error}");
-    assert_reason(subscribe(old_stream_id).await, StreamRecreated, "and its id");
+    assert_reason(subscribe_with_id(old_stream_id).await, StreamRecreated, "and its id");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,15 +81,15 @@ async fn publisher_continues_and_consumer_gets_error() {
     let client = client(&node);
     let publisher = client.publisher("a", PublisherOptions::default()).await.unwrap();
     let mut consumer = client.consumer("a", ConsumerOptions::default()).unwrap();
-    let send = async |value: &str| {
+    let publish_value = async |value: &str| {
         publisher.send(Event::new(value.to_owned()).with_key("k")).await.unwrap().await.unwrap()
     };
-    assert_eq!(send("before").await.lane.stream, old_stream_id);
+    assert_eq!(publish_value("before").await.lane.stream, old_stream_id);
     while !matches!(consumer.next().await.unwrap(), Item::Event(_)) {}
 
     delete_stream(&node, "a").await;
     let new_stream_id = StreamId(node.create_stream("a", 2).await.id);
-    let acks = [send("after").await, send("later").await];
+    let acks = [publish_value("after").await, publish_value("later").await];
     assert_eq!(acks.map(|ack| (ack.lane.stream, ack.offset.0)), [(new_stream_id, 0), (new_stream_id, 1)]);
 
     let error = loop {

@@ -41,26 +41,27 @@ fn region_durability(region_count: u32) -> v1::Durability {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_invalid_names() {
     let node = start_node().await;
-    let reference =
+    let stream_reference =
         |tenant: &str, stream: &str| Some(v1::StreamRef { tenant: tenant.into(), stream: stream.into() });
     let long_name = "x".repeat(250);
     let cases: &[(Option<v1::StreamRef>, Reason)] = &[
-        (reference("default", "nope"), StreamNotFound),
-        (reference("default", ""), BadName),
-        (reference("default", "a/b"), BadName),
-        (reference("default", "-x"), BadName),
-        (reference("default", ".."), BadName),
-        (reference("default", "é"), BadName),
-        (reference("default", &long_name), BadName),
-        (reference("a b", STREAM), BadName),
-        (reference("nobody", STREAM), TenantNotFound),
+        (stream_reference("default", "nope"), StreamNotFound),
+        (stream_reference("default", ""), BadName),
+        (stream_reference("default", "a/b"), BadName),
+        (stream_reference("default", "-x"), BadName),
+        (stream_reference("default", ".."), BadName),
+        (stream_reference("default", "é"), BadName),
+        (stream_reference("default", &long_name), BadName),
+        (stream_reference("a b", STREAM), BadName),
+        (stream_reference("nobody", STREAM), TenantNotFound),
         (None, InvalidArgument),
     ];
     for (stream, reason) in cases {
         let case = format!("{stream:?}");
         let events = vec![value_event("x")];
-        let publish = v1::PublishRequest { stream: stream.clone(), events, ..v1::PublishRequest::default() };
-        assert_reason(node.publish(publish).await, *reason, &case);
+        let publish_message =
+            v1::PublishRequest { stream: stream.clone(), events, ..v1::PublishRequest::default() };
+        assert_reason(node.publish(publish_message).await, *reason, &case);
         let batch = v1::PublishBatchesRequest {
             stream: stream.clone(),
             ..batch_request(STREAM, 0, batch_of(&["x"], None))
@@ -81,8 +82,12 @@ async fn rejects_invalid_names() {
         assert_reason(delete_result.map_err(api_error), *reason, &case);
         if *reason != StreamNotFound {
             let settings = Some(v1::StreamSettings { partitions: 1, ..v1::StreamSettings::default() });
-            let create = v1::CreateStreamRequest { stream: stream.clone(), settings, timeout_ms: 0 };
-            assert_reason(node.streams().create_stream(create).await.map_err(api_error), *reason, &case);
+            let create_request = v1::CreateStreamRequest { stream: stream.clone(), settings, timeout_ms: 0 };
+            assert_reason(
+                node.streams().create_stream(create_request).await.map_err(api_error),
+                *reason,
+                &case,
+            );
         }
         assert_unchanged(&node, &case).await;
     }
@@ -102,15 +107,15 @@ async fn rejects_invalid_partitions() {
     let node = start_node().await;
     for partitions in [0, PARTITIONS + 1, u32::MAX] {
         let settings = Some(v1::StreamSettings { partitions, ..v1::StreamSettings::default() });
-        let create = v1::CreateStreamRequest {
+        let create_request = v1::CreateStreamRequest {
             stream: Some(stream_ref("new")),
             settings: settings.clone(),
             timeout_ms: 0,
         };
-        let result = node.streams().create_stream(create).await.map_err(api_error);
+        let result = node.streams().create_stream(create_request).await.map_err(api_error);
         let error = assert_reason(result, BadPartitionCount, "create");
         assert_eq!(error.metadata["limit"], "1024");
-        let update = v1::UpdateStreamRequest {
+        let update_request = v1::UpdateStreamRequest {
             stream: Some(stream_ref(STREAM)),
             settings,
             expected_version: 0,
@@ -118,20 +123,21 @@ async fn rejects_invalid_partitions() {
             has_min_regions: true,
         };
         assert_reason(
-            node.streams().update_stream(update).await.map_err(api_error),
+            node.streams().update_stream(update_request).await.map_err(api_error),
             BadPartitionCount,
             "update",
         );
     }
-    let create = v1::CreateStreamRequest { stream: Some(stream_ref("new")), settings: None, timeout_ms: 0 };
+    let create_request =
+        v1::CreateStreamRequest { stream: Some(stream_ref("new")), settings: None, timeout_ms: 0 };
     assert_reason(
-        node.streams().create_stream(create).await.map_err(api_error),
+        node.streams().create_stream(create_request).await.map_err(api_error),
         InvalidArgument,
         "no settings",
     );
-    let get = v1::GetStreamRequest { stream: Some(stream_ref("new")) };
+    let get_request = v1::GetStreamRequest { stream: Some(stream_ref("new")) };
     assert_reason(
-        node.streams().get_stream(get).await.map_err(api_error),
+        node.streams().get_stream(get_request).await.map_err(api_error),
         StreamNotFound,
         "it was not created",
     );
@@ -156,8 +162,9 @@ async fn enforces_per_stream_event_limit() {
     let node = TestNode::start().await;
     let labels = [(MESSAGE_BYTES_LABEL.to_owned(), MAX_EVENT_BYTES.to_string())].into();
     let settings = Some(v1::StreamSettings { partitions: 1, labels, ..v1::StreamSettings::default() });
-    let create = v1::CreateStreamRequest { stream: Some(stream_ref(STREAM)), settings, timeout_ms: 0 };
-    node.streams().create_stream(create).await.unwrap();
+    let create_request =
+        v1::CreateStreamRequest { stream: Some(stream_ref(STREAM)), settings, timeout_ms: 0 };
+    node.streams().create_stream(create_request).await.unwrap();
     let publish_of_size = |bytes: usize| publish_request(STREAM, vec![value_event(&"x".repeat(bytes))]);
     node.publish(publish_of_size(MAX_EVENT_BYTES)).await.unwrap();
     let error =
@@ -169,15 +176,15 @@ async fn enforces_per_stream_event_limit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_oversized_events_and_batches() {
     let node = start_node().await;
-    let at_limit = "x".repeat(EVENT_BYTES);
-    let over_limit = format!("{at_limit}x");
+    let value_at_limit = "x".repeat(EVENT_BYTES);
+    let value_over_limit = format!("{value_at_limit}x");
     let mut loose_limits = Limits {
         event_bytes: 64 << 20,
         batch_bytes: 64 << 20,
         uncompressed_bytes: 64 << 20,
         ..Limits::DEFAULT
     };
-    let build = |codec, limits: Limits, values: &[usize]| {
+    let build_batch = |codec, limits: Limits, values: &[usize]| {
         let mut builder = BatchBuilder::new(codec).with_limits(limits);
         for &size in values {
             builder.push(&event(vec![b'x'; size])).unwrap();
@@ -185,37 +192,40 @@ async fn rejects_oversized_events_and_batches() {
         builder.build().unwrap()
     };
     let error = assert_reason(
-        node.publish(publish_request(STREAM, vec![value_event(&over_limit)])).await,
+        node.publish(publish_request(STREAM, vec![value_event(&value_over_limit)])).await,
         EventTooLarge,
         "publish",
     );
     assert!(error.message.contains("1048576"), "{error}");
-    let with_header =
-        v1::Event { headers: vec![v1::Header { key: "h".into(), value: None }], ..value_event(&at_limit) };
+    let event_with_header = v1::Event {
+        headers: vec![v1::Header { key: "h".into(), value: None }],
+        ..value_event(&value_at_limit)
+    };
     assert_reason(
-        node.publish(publish_request(STREAM, vec![with_header])).await,
+        node.publish(publish_request(STREAM, vec![event_with_header])).await,
         EventTooLarge,
         "headers count",
     );
-    let batch = build(Codec::None, loose_limits, &[EVENT_BYTES + 1]);
+    let batch = build_batch(Codec::None, loose_limits, &[EVENT_BYTES + 1]);
     assert_reason(node.publish_batch(batch_request(STREAM, 0, batch)).await, EventTooLarge, "in a batch");
 
     // Test a batch just over the size limit, which validation catches, and one far over it, which is rejected while
     // being received.
     for last_event_bytes in [1 << 10, EVENT_BYTES] {
-        let mut sizes = vec![EVENT_BYTES; BATCH_BYTES / EVENT_BYTES];
-        sizes.push(last_event_bytes);
-        let batch = build(Codec::None, loose_limits, &sizes);
+        let mut event_sizes = vec![EVENT_BYTES; BATCH_BYTES / EVENT_BYTES];
+        event_sizes.push(last_event_bytes);
+        let batch = build_batch(Codec::None, loose_limits, &event_sizes);
         assert!(batch.len() > BATCH_BYTES);
         assert_reason(node.publish_batch(batch_request(STREAM, 0, batch)).await, BatchTooLarge, "a batch");
-        let events =
-            sizes.iter().map(|&size| v1::Event { partition: Some(0), ..value_event(&"x".repeat(size)) });
+        let events = event_sizes
+            .iter()
+            .map(|&size| v1::Event { partition: Some(0), ..value_event(&"x".repeat(size)) });
         let result = node.publish(publish_request(STREAM, events.collect())).await;
         assert_reason(result, BatchTooLarge, "a publish");
     }
     loose_limits.uncompressed_bytes = 512 << 20;
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-        let compression_bomb = build(codec, loose_limits, &[33 << 20]);
+        let compression_bomb = build_batch(codec, loose_limits, &[33 << 20]);
         assert!(compression_bomb.len() < 4 << 20, "{codec} packs it into {}", compression_bomb.len());
         assert_reason(
             node.publish_batch(batch_request(STREAM, 0, compression_bomb)).await,
@@ -231,16 +241,21 @@ async fn rejects_oversized_events_and_batches() {
     assert_reason(node.publish(oversized_request).await, InvalidArgument, "too many headers");
     let labels = (0..200_000).map(|n| (n.to_string(), String::new())).collect();
     let settings = Some(v1::StreamSettings { partitions: 1, labels, ..v1::StreamSettings::default() });
-    let create = v1::CreateStreamRequest { stream: Some(stream_ref("labels")), settings, timeout_ms: 0 };
-    node.streams().create_stream(create).await.expect_err("too many labels");
+    let create_request =
+        v1::CreateStreamRequest { stream: Some(stream_ref("labels")), settings, timeout_ms: 0 };
+    node.streams().create_stream(create_request).await.expect_err("too many labels");
     assert_unchanged(&node, "something too large").await;
 
-    let event = v1::Event { partition: Some(1), ..value_event(&at_limit) };
+    let event = v1::Event { partition: Some(1), ..value_event(&value_at_limit) };
     assert!(node.publish(publish_request(STREAM, vec![event])).await.is_ok(), "at the limit");
     assert!(
-        node.publish_batch(batch_request(STREAM, 1, build(Codec::Zstd, Limits::DEFAULT, &[EVENT_BYTES; 7])))
-            .await
-            .is_ok()
+        node.publish_batch(batch_request(
+            STREAM,
+            1,
+            build_batch(Codec::Zstd, Limits::DEFAULT, &[EVENT_BYTES; 7])
+        ))
+        .await
+        .is_ok()
     );
     assert_eq!(node.end_offset(STREAM, 1).await, 8);
 }
@@ -403,8 +418,13 @@ async fn rejects_invalid_and_foreign_cursors() {
         let subscribe_result = node.events().subscribe(tokio_stream::once(start)).await;
         assert_reason(subscribe_result.map(|_| ()).map_err(api_error), BadCursor, case);
     }
-    let token = v1::ListStreamsRequest { page_token: "a/b".into(), ..v1::ListStreamsRequest::default() };
-    assert_reason(node.streams().list_streams(token).await.map_err(api_error), InvalidArgument, "page token");
+    let bad_token_request =
+        v1::ListStreamsRequest { page_token: "a/b".into(), ..v1::ListStreamsRequest::default() };
+    assert_reason(
+        node.streams().list_streams(bad_token_request).await.map_err(api_error),
+        InvalidArgument,
+        "page token",
+    );
     let credit = v1::subscribe_request::Request::Credit(v1::Credit { bytes: 5 });
     let credit_request = v1::SubscribeRequest { request: Some(credit) };
     let subscribe_result = node.events().subscribe(tokio_stream::once(credit_request)).await;
@@ -420,34 +440,37 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
     let node = start_node().await;
     let id = node.init_producer().await;
     assert_ne!(id, node.init_producer().await, "each gets its own");
-    let send = |values: &'static [&'static str], epoch, sequence| {
+    let publish_as_producer = |values: &'static [&'static str], epoch, sequence| {
         node.publish_batch(batch_request(STREAM, 1, batch_of(values, Some((id, epoch, sequence)))))
     };
-    assert_reason(send(&["x"], 0, 3).await, ProducerExpired, "nothing is known of it");
+    assert_reason(publish_as_producer(&["x"], 0, 3).await, ProducerExpired, "nothing is known of it");
     assert_unchanged(&node, "an unknown producer").await;
 
-    let first_batch = send(&["a", "b"], 0, 0).await.unwrap();
+    let first_batch = publish_as_producer(&["a", "b"], 0, 0).await.unwrap();
     assert_eq!(
         (first_batch.first.as_ref().unwrap().offset, first_batch.events, first_batch.duplicate),
         (0, 2, false)
     );
-    let second_batch = send(&["c"], 0, 2).await.unwrap();
+    let second_batch = publish_as_producer(&["c"], 0, 2).await.unwrap();
     assert_eq!(second_batch.first.as_ref().unwrap().offset, 2);
     for sequence in [0, 1, 4, i32::MAX] {
-        let error =
-            assert_reason(send(&["x", "y", "z"], 0, sequence).await, OutOfSequence, "a gap or an overlap");
+        let error = assert_reason(
+            publish_as_producer(&["x", "y", "z"], 0, sequence).await,
+            OutOfSequence,
+            "a gap or an overlap",
+        );
         assert_eq!(
             (error.reason.code(), error.metadata["expected"].as_str()),
             (Code::FailedPrecondition, "3")
         );
     }
-    let retry_result = send(&["a", "b"], 0, 0).await.unwrap();
+    let retry_result = publish_as_producer(&["a", "b"], 0, 0).await.unwrap();
     assert!(retry_result.duplicate && retry_result.first == first_batch.first, "{retry_result:?}");
     assert_eq!(node.end_offset(STREAM, 1).await, 3);
 
-    assert_reason(send(&["x"], 1, 3).await, OutOfSequence, "a new epoch begins at 0");
-    assert_eq!(send(&["d"], 1, 0).await.unwrap().first.unwrap().offset, 3);
-    let error = assert_reason(send(&["x"], 0, 3).await, ProducerFenced, "an older epoch");
+    assert_reason(publish_as_producer(&["x"], 1, 3).await, OutOfSequence, "a new epoch begins at 0");
+    assert_eq!(publish_as_producer(&["d"], 1, 0).await.unwrap().first.unwrap().offset, 3);
+    let error = assert_reason(publish_as_producer(&["x"], 0, 3).await, ProducerFenced, "an older epoch");
     assert_eq!((error.reason.code(), error.metadata["epoch"].as_str()), (Code::FailedPrecondition, "1"));
     assert_eq!(node.end_offset(STREAM, 1).await, 4);
 
@@ -492,12 +515,12 @@ async fn timed_out_publish_is_stored_once() {
             producer: Some(v1::Producer { id, epoch: 0, sequence }),
             ..publish_request(STREAM, vec![v1::Event { partition: Some(1), ..value_event(&value) }])
         };
-        let stall = node.disk_staller.stall();
+        let stall_guard = node.disk_staller.stall();
         for attempt in ["the first", "a retry of it"] {
             assert_reason(node.publish(request(20)).await, DeadlineExceeded, attempt);
         }
-        let without_deadline = request(0);
-        let (results, ()) = tokio::join!(node.publish(without_deadline), async { drop(stall) });
+        let request_without_deadline = request(0);
+        let (results, ()) = tokio::join!(node.publish(request_without_deadline), async { drop(stall_guard) });
         assert_eq!(position(&results.unwrap()[0]).unwrap().offset, sequence as u64);
     }
     assert_eq!(node.end_offset(STREAM, 1).await, 3, "each once");
@@ -567,7 +590,7 @@ impl http_body::Body for TruncatedBody {
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, tonic::Status>>> {
         match self.0.take() {
-            Some(prefix) => Poll::Ready(Some(Ok(http_body::Frame::data(prefix)))),
+            Some(message_start) => Poll::Ready(Some(Ok(http_body::Frame::data(message_start)))),
             None => Poll::Pending,
         }
     }
@@ -581,17 +604,18 @@ async fn incomplete_message_releases_its_budget() {
     })
     .await;
     node.create_stream(STREAM, 1).await;
-    let mut prefix = vec![0];
-    // This length, plus the reserve for building batches, is half of the publish memory budget.
-    prefix.extend_from_slice(&(8 * 1024 * 1024 - 64 * 1024u32).to_be_bytes());
-    prefix.resize(1000, 7);
+    let mut message_start = vec![0];
+    // Declare a message length that takes half of the publish memory budget, together with the 64 KiB that the node
+    // reserves for building batches.
+    message_start.extend_from_slice(&(8 * 1024 * 1024 - 64 * 1024u32).to_be_bytes());
+    message_start.resize(1000, 7);
     let mut stalled_calls = Vec::new();
     for _ in 0..2 {
         let mut channel = node.connect();
         let request = http::Request::post("/meridian.v1.EventService/Publish")
             .header("content-type", "application/grpc")
             .header("te", "trailers")
-            .body(tonic::body::Body::new(TruncatedBody(Some(Bytes::from(prefix.clone())))))
+            .body(tonic::body::Body::new(TruncatedBody(Some(Bytes::from(message_start.clone())))))
             .unwrap();
         stalled_calls.push(tokio::spawn(async move {
             std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();

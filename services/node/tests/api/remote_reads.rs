@@ -7,7 +7,7 @@ use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::subscribe_start::From;
 
 use crate::mirror_retention::{enable_fast_retention, wait_for_offset_range};
-use crate::subscribe::{AMPLE_CREDIT_BYTES, Reader, earliest, values_by_partition};
+use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, earliest, values_by_partition};
 use crate::support::*;
 
 /// Creates a stream with three events, of which `eu` retains only the last.
@@ -33,12 +33,14 @@ async fn reads_expired_events_from_another_region() {
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     let stream = create_stream_retained_in_us(&us, &eu).await;
     let from_start = || From::Cursor(Cursor::start(stream).to_bytes().into());
-    let (batches, cursor) =
-        Reader::open(&eu, "a", from_start(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
+    let (batches, cursor) = SubscriptionReader::open(&eu, "a", from_start(), AMPLE_CREDIT_BYTES)
+        .await
+        .read_until_caught_up()
+        .await;
     assert_eq!(values_by_partition(&batches)[&0], ["x", "y", "z"]);
     assert_eq!(Cursor::from_bytes(&cursor).unwrap().lanes().map(|(_, next)| next.0).max(), Some(3));
     let (retained_batches, _) =
-        Reader::open(&eu, "a", earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
+        SubscriptionReader::open(&eu, "a", earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
     assert_eq!(
         values_by_partition(&retained_batches)[&0],
         ["z"],
@@ -46,7 +48,7 @@ async fn reads_expired_events_from_another_region() {
     );
     us.request_stop();
     us.wait_stopped().await;
-    let mut reader = Reader::open(&eu, "a", from_start(), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(&eu, "a", from_start(), AMPLE_CREDIT_BYTES).await;
     let gap = loop {
         match reader.next().await.unwrap() {
             Response::Gap(gap) => break gap,
@@ -65,13 +67,13 @@ async fn group_lag_includes_remote_events() {
     create_stream_retained_in_us(&us, &eu).await;
     let mut groups = GroupServiceClient::new(eu.channel.clone());
     let (stream, group) = (Some(stream_ref("a")), "billing".to_owned());
-    let create =
+    let create_request =
         v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    groups.create_group(create).await.unwrap();
-    let get = v1::GetGroupRequest { stream: stream.clone(), group: group.clone() };
-    let lag = groups.get_group(get).await.unwrap().into_inner().group.unwrap().lag.unwrap();
+    groups.create_group(create_request).await.unwrap();
+    let get_request = v1::GetGroupRequest { stream: stream.clone(), group: group.clone() };
+    let lag = groups.get_group(get_request).await.unwrap().into_inner().group.unwrap().lag.unwrap();
     assert_eq!(lag.events, 3, "eu holds one of them");
-    let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Latest(v1::Latest {})) });
-    let reset = v1::ResetGroupRequest { stream, group, to, dry_run: true };
-    assert_eq!(groups.reset_group(reset).await.unwrap().into_inner().skipped, 3);
+    let reset_target = Some(v1::GroupStart { from: Some(v1::group_start::From::Latest(v1::Latest {})) });
+    let reset_request = v1::ResetGroupRequest { stream, group, to: reset_target, dry_run: true };
+    assert_eq!(groups.reset_group(reset_request).await.unwrap().into_inner().skipped, 3);
 }

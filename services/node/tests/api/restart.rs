@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::kafka_client::with_kafka;
-use crate::subscribe::{AMPLE_CREDIT_BYTES, Reader, earliest};
+use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, earliest};
 use crate::support::*;
 
 const STREAM: &str = "orders";
@@ -34,8 +34,8 @@ async fn stop_and_check_closed(node: &mut TestNode) {
     node.wait_stopped().await;
     let data_dir = node.config.data_dir().canonicalize().unwrap();
     let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
-    let files = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-    let open_files: Vec<PathBuf> = files.filter(|file| file.starts_with(&data_dir)).collect();
+    let descriptor_targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+    let open_files: Vec<PathBuf> = descriptor_targets.filter(|file| file.starts_with(&data_dir)).collect();
     assert!(open_files.is_empty(), "still open after the stop: {open_files:?}");
 }
 
@@ -82,8 +82,8 @@ async fn kafka_connection(node: &TestNode) -> TcpStream {
 }
 
 /// Waits until the node serves `count` batches, and returns the open subscription.
-async fn read_batches(node: &TestNode, count: usize) -> Reader {
-    let mut reader = Reader::open(node, STREAM, earliest(), AMPLE_CREDIT_BYTES).await;
+async fn read_batches(node: &TestNode, count: usize) -> SubscriptionReader {
+    let mut reader = SubscriptionReader::open(node, STREAM, earliest(), AMPLE_CREDIT_BYTES).await;
     let mut batches_read = 0;
     while batches_read < count {
         if let v1::subscribe_response::Response::Batch(_) = reader.next().await.unwrap() {

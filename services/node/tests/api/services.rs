@@ -31,7 +31,7 @@ async fn client_listener_serves_reflection_health_and_topology() {
     let Some(MessageResponse::ListServicesResponse(list)) = response.message_response else {
         panic!("{response:?}")
     };
-    let names: BTreeSet<&str> = list.service.iter().map(|service| service.name.as_str()).collect();
+    let service_names: BTreeSet<&str> = list.service.iter().map(|service| service.name.as_str()).collect();
     let expected_services = [
         "grpc.health.v1.Health",
         "grpc.reflection.v1.ServerReflection",
@@ -45,7 +45,7 @@ async fn client_listener_serves_reflection_health_and_topology() {
         "meridian.v1.QueueService",
         "meridian.v1.StreamService",
     ];
-    assert_eq!(names, BTreeSet::from(expected_services));
+    assert_eq!(service_names, BTreeSet::from(expected_services));
     // The health service knows exactly these service names.
     let mut health = HealthClient::new(node.channel.clone());
     for service in expected_services {
@@ -71,14 +71,14 @@ async fn client_listener_serves_reflection_health_and_topology() {
             "{peer_service} is not for clients"
         );
     }
-    let symbol = MessageRequest::FileContainingSymbol("meridian.v1.PublishRequest".into());
-    let response = reflect(&node, symbol).await.unwrap();
+    let symbol_request = MessageRequest::FileContainingSymbol("meridian.v1.PublishRequest".into());
+    let response = reflect(&node, symbol_request).await.unwrap();
     let Some(MessageResponse::FileDescriptorResponse(files)) = response.message_response else {
         panic!("{response:?}")
     };
     assert!(!files.file_descriptor_proto.is_empty());
-    let symbol = MessageRequest::FileContainingSymbol("meridian.v1.RaftAppendRequest".into());
-    let not_found_status = reflect(&node, symbol).await.expect_err("that is between nodes");
+    let symbol_request = MessageRequest::FileContainingSymbol("meridian.v1.RaftAppendRequest".into());
+    let not_found_status = reflect(&node, symbol_request).await.expect_err("that is between nodes");
     assert_eq!(not_found_status.code(), tonic::Code::NotFound);
 
     let topology = node.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();

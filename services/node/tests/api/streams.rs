@@ -19,7 +19,7 @@ fn team_settings(partitions: u32, team: &str) -> v1::StreamSettings {
 async fn creates_updates_deletes_and_recreates_stream() {
     let node = TestNode::start().await;
     let mut streams = node.streams();
-    let mut create = async |settings| {
+    let mut create_stream = async |settings| {
         let request = v1::CreateStreamRequest {
             stream: Some(stream_ref("a")),
             settings: Some(settings),
@@ -27,34 +27,38 @@ async fn creates_updates_deletes_and_recreates_stream() {
         };
         streams.create_stream(request).await.map(|response| response.into_inner()).map_err(api_error)
     };
-    let first = create(team_settings(3, "flights")).await.unwrap();
-    let stream = first.stream.clone().unwrap();
-    assert!(first.created);
+    let created = create_stream(team_settings(3, "flights")).await.unwrap();
+    let stream = created.stream.clone().unwrap();
+    assert!(created.created);
     assert_eq!((stream.version, stream.settings.clone().unwrap()), (1, team_settings(3, "flights")));
     assert_eq!(stream.name, Some(stream_ref("a")));
     assert!(stream.created_at_ms > 1_700_000_000_000);
-    let repeat_response = create(team_settings(3, "flights")).await.unwrap();
+    let repeat_response = create_stream(team_settings(3, "flights")).await.unwrap();
     assert_eq!(
         (repeat_response.created, repeat_response.stream),
-        (false, first.stream),
+        (false, created.stream),
         "the same again is no error"
     );
-    let error = assert_reason(create(team_settings(4, "flights")).await, StreamExists, "different settings");
+    let error =
+        assert_reason(create_stream(team_settings(4, "flights")).await, StreamExists, "different settings");
     assert!(error.message.contains("partitions 3, not 4"), "{error}");
     for (retention_ms, retention_bytes) in [(Some(59_999), None), (None, Some(0))] {
         let tiny_retention =
             v1::StreamSettings { retention_ms, retention_bytes, ..team_settings(3, "flights") };
-        let error =
-            assert_reason(create(tiny_retention).await, InvalidArgument, "what would keep next to nothing");
+        let error = assert_reason(
+            create_stream(tiny_retention).await,
+            InvalidArgument,
+            "what would keep next to nothing",
+        );
         assert!(error.message.contains("retention"), "{error}");
     }
 
-    let get = async || {
+    let get_stream = async || {
         let request = v1::GetStreamRequest { stream: Some(stream_ref("a")) };
         node.streams().get_stream(request).await.map(|a| a.into_inner().stream.unwrap()).map_err(api_error)
     };
-    assert_eq!(get().await.unwrap(), stream);
-    let update = async |settings, expected_version| {
+    assert_eq!(get_stream().await.unwrap(), stream);
+    let update_stream = async |settings, expected_version| {
         let request = v1::UpdateStreamRequest {
             stream: Some(stream_ref("a")),
             settings: Some(settings),
@@ -64,27 +68,37 @@ async fn creates_updates_deletes_and_recreates_stream() {
         };
         node.streams().update_stream(request).await.map(|a| a.into_inner().stream.unwrap()).map_err(api_error)
     };
-    let updated_stream = update(team_settings(5, "crew"), 1).await.unwrap();
+    let updated_stream = update_stream(team_settings(5, "crew"), 1).await.unwrap();
     assert_eq!(
         (updated_stream.version, updated_stream.id, updated_stream.settings),
         (2, stream.id, Some(team_settings(5, "crew")))
     );
-    let error = assert_reason(update(team_settings(6, "crew"), 1).await, VersionConflict, "an old version");
+    let error =
+        assert_reason(update_stream(team_settings(6, "crew"), 1).await, VersionConflict, "an old version");
     assert_eq!(error.reason.code(), tonic::Code::Aborted);
-    assert_reason(update(team_settings(4, "crew"), 0).await, BadPartitionCount, "partitions only grow");
-    assert_eq!(get().await.unwrap().version, 2, "refusals change nothing");
-    assert_eq!(update(team_settings(5, "crew"), 0).await.unwrap().version, 2, "nothing to change");
+    assert_reason(
+        update_stream(team_settings(4, "crew"), 0).await,
+        BadPartitionCount,
+        "partitions only grow",
+    );
+    assert_eq!(get_stream().await.unwrap().version, 2, "refusals change nothing");
+    assert_eq!(update_stream(team_settings(5, "crew"), 0).await.unwrap().version, 2, "nothing to change");
 
     node.publish_values("a", 4, &["x"]).await;
-    let delete = v1::DeleteStreamRequest { stream: Some(stream_ref("a")), timeout_ms: 0, stream_id: 0 };
-    node.streams().delete_stream(delete.clone()).await.unwrap();
-    assert_reason(get().await, StreamNotFound, "deleted");
-    assert_reason(node.streams().delete_stream(delete).await.map_err(api_error), StreamNotFound, "twice");
-    let publish = node.publish(publish_request("a", vec![value_event("x")])).await;
-    assert_reason(publish, StreamNotFound, "publish after the deletion");
+    let delete_request =
+        v1::DeleteStreamRequest { stream: Some(stream_ref("a")), timeout_ms: 0, stream_id: 0 };
+    node.streams().delete_stream(delete_request.clone()).await.unwrap();
+    assert_reason(get_stream().await, StreamNotFound, "deleted");
+    assert_reason(
+        node.streams().delete_stream(delete_request).await.map_err(api_error),
+        StreamNotFound,
+        "twice",
+    );
+    let publish_result = node.publish(publish_request("a", vec![value_event("x")])).await;
+    assert_reason(publish_result, StreamNotFound, "publish after the deletion");
     // Reusing the name creates a different stream.
-    let first = node.create_stream("a", 5).await;
-    assert!(first.id > stream.id, "ids are never used again");
+    let created = node.create_stream("a", 5).await;
+    assert!(created.id > stream.id, "ids are never used again");
     assert_eq!(node.end_offset("a", 4).await, 0, "and it is empty");
 }
 
@@ -100,12 +114,12 @@ async fn previews_retention_and_trims() {
     let (time, _) = (pause_and_now().await, pause_and_now().await);
     node.publish_values("a", 0, &["z"]).await;
 
-    let retention = async |what_if| {
+    let preview_retention = async |what_if| {
         let request = v1::GetRetentionRequest { stream: Some(stream_ref("a")), what_if };
         node.cluster().get_retention(request).await.map(|response| response.into_inner()).map_err(api_error)
     };
     let retained_from = async |what_if| {
-        let response = retention(what_if).await.unwrap();
+        let response = preview_retention(what_if).await.unwrap();
         let [lane] = &response.lanes[..] else { panic!("{response:?}") };
         assert_eq!((lane.first, lane.next, response.stream_id), (0, 3, stream.id));
         assert!(lane.oldest_ms.is_some_and(|oldest| oldest < time && time < response.now_ms), "{response:?}");
@@ -119,7 +133,7 @@ async fn previews_retention_and_trims() {
         2,
         "of the last event more than a byte"
     );
-    let future_time_result = retention(Some(WhatIf::ReceivedBeforeMs(u64::MAX))).await;
+    let future_time_result = preview_retention(Some(WhatIf::ReceivedBeforeMs(u64::MAX))).await;
     assert_reason(future_time_result, InvalidArgument, "nobody knows what comes");
 
     let cursor = |stream, next_offset| {
@@ -127,18 +141,18 @@ async fn previews_retention_and_trims() {
         cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(next_offset));
         bytes::Bytes::from(cursor.to_bytes())
     };
-    let trim = async |before| {
+    let trim_before = async |before| {
         let request = v1::TrimStreamRequest { stream: Some(stream_ref("a")), before };
         node.streams().trim_stream(request).await.map_err(api_error)
     };
-    let error = assert_reason(trim(cursor(stream.id, 4)).await, InvalidArgument, "beyond the end");
+    let error = assert_reason(trim_before(cursor(stream.id, 4)).await, InvalidArgument, "beyond the end");
     assert!(error.message.contains("beyond the end"), "{error}");
-    assert_reason(trim(cursor(stream.id + 1, 1)).await, BadCursor, "another stream's");
-    assert_reason(trim(b"x".as_slice().into()).await, BadCursor, "none");
+    assert_reason(trim_before(cursor(stream.id + 1, 1)).await, BadCursor, "another stream's");
+    assert_reason(trim_before(b"x".as_slice().into()).await, BadCursor, "none");
     assert_eq!(retained_from(None).await, 0, "refusals change nothing");
     assert_eq!(retained_from(Some(WhatIf::TrimmedBefore(cursor(stream.id, 1)))).await, 1);
-    trim(cursor(stream.id, 2)).await.unwrap();
-    let response = retention(None).await.unwrap();
+    trim_before(cursor(stream.id, 2)).await.unwrap();
+    let response = preview_retention(None).await.unwrap();
     assert_eq!(response.lanes[0].kept_from, 2, "it is gone already, or about to go");
 
     let week_retention = v1::StreamSettings { retention_ms: Some(604_800_000), ..team_settings(1, "a") };
@@ -150,7 +164,7 @@ async fn previews_retention_and_trims() {
         has_min_regions: true,
     };
     node.streams().update_stream(request).await.unwrap();
-    assert_eq!(retention(None).await.unwrap().retention_ms, Some(604_800_000));
+    assert_eq!(preview_retention(None).await.unwrap().retention_ms, Some(604_800_000));
 }
 
 /// An open `PublishBatches` call sees new partitions and the stream's deletion.
@@ -161,7 +175,7 @@ async fn open_batch_stream_sees_catalog_changes() {
     let (requests, outgoing) = tokio::sync::mpsc::channel(1);
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut responses = node.events().publish_batches(outgoing).await.unwrap().into_inner();
-    let mut send = async |partition| {
+    let mut publish_to_partition = async |partition| {
         requests.send(batch_request("a", partition, batch_of(&["x"], None))).await.unwrap();
         match responses.message().await.unwrap().unwrap().result.unwrap() {
             v1::publish_batches_response::Result::Published(published) => Ok(published),
@@ -170,8 +184,8 @@ async fn open_batch_stream_sees_catalog_changes() {
             }
         }
     };
-    assert!(send(0).await.is_ok());
-    assert_reason(send(1).await, NoSuchPartition, "not yet");
+    assert!(publish_to_partition(0).await.is_ok());
+    assert_reason(publish_to_partition(1).await, NoSuchPartition, "not yet");
     let update = v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
         settings: Some(v1::StreamSettings { partitions: 2, ..v1::StreamSettings::default() }),
@@ -180,12 +194,12 @@ async fn open_batch_stream_sees_catalog_changes() {
         has_min_regions: true,
     };
     node.streams().update_stream(update).await.unwrap();
-    assert!(send(1).await.is_ok());
+    assert!(publish_to_partition(1).await.is_ok());
     node.streams()
         .delete_stream(v1::DeleteStreamRequest { stream: Some(stream_ref("a")), timeout_ms: 0, stream_id: 0 })
         .await
         .unwrap();
-    assert_reason(send(0).await, StreamNotFound, "deleted");
+    assert_reason(publish_to_partition(0).await, StreamNotFound, "deleted");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -224,7 +238,7 @@ async fn filters_streams_by_substring() {
     for name in ["orders.eu", "orders.us", "Reorders", "payments"] {
         node.create_stream(name, 1).await;
     }
-    let find = async |part: &str, page_size, page_token: &str| {
+    let find_streams = async |part: &str, page_size, page_token: &str| {
         let request = v1::ListStreamsRequest {
             tenant: "default".into(),
             page_size,
@@ -235,11 +249,14 @@ async fn filters_streams_by_substring() {
         let names = page.streams.into_iter().map(|stream| stream.name.unwrap().stream);
         (names.collect::<Vec<_>>().join(" "), page.next_page_token, page.total)
     };
-    let no_token = String::new;
-    assert_eq!(find("ORDERS", 0, "").await, ("Reorders orders.eu orders.us".into(), no_token(), 3));
-    assert_eq!(find("orders", 2, "").await, ("Reorders orders.eu".into(), "orders.eu".into(), 3));
-    assert_eq!(find("orders", 2, "orders.eu").await, ("orders.us".into(), no_token(), 3));
-    assert_eq!(find("order/", 0, "").await, (String::new(), no_token(), 0));
+    let empty_page_token = String::new;
+    assert_eq!(
+        find_streams("ORDERS", 0, "").await,
+        ("Reorders orders.eu orders.us".into(), empty_page_token(), 3)
+    );
+    assert_eq!(find_streams("orders", 2, "").await, ("Reorders orders.eu".into(), "orders.eu".into(), 3));
+    assert_eq!(find_streams("orders", 2, "orders.eu").await, ("orders.us".into(), empty_page_token(), 3));
+    assert_eq!(find_streams("order/", 0, "").await, (String::new(), empty_page_token(), 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -343,9 +360,9 @@ async fn update_is_visible_on_reachable_nodes_on_return() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_node_does_not_report_stream_not_found() {
     let nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| config.raft.test_switch = true).await;
-    let publish = async || nodes[2].publish(publish_request("a", vec![value_event("x")])).await;
+    let try_publish = async || nodes[2].publish(publish_request("a", vec![value_event("x")])).await;
     wait_until("ap denies a stream that does not exist", async || {
-        publish().await.unwrap_err().reason == StreamNotFound
+        try_publish().await.unwrap_err().reason == StreamNotFound
     })
     .await;
     assert!(nodes[2].admin_request("POST", "/raft/stop").await.contains("stopped"));
@@ -358,11 +375,11 @@ async fn stale_node_does_not_report_stream_not_found() {
         nodes[0].streams().create_stream(create.clone()).await.is_ok()
     })
     .await;
-    assert_reason(publish().await, CatalogUnavailable, "a stream unknown to ap");
+    assert_reason(try_publish().await, CatalogUnavailable, "a stream unknown to ap");
 
     assert!(nodes[2].admin_request("POST", "/raft/start").await.contains("started"));
     wait_until("ap catches up", async || {
-        let result = publish().await;
+        let result = try_publish().await;
         assert!(!result.as_ref().is_err_and(|error| error.reason == StreamNotFound), "{result:?}");
         result.is_ok()
     })

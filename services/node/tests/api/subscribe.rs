@@ -18,13 +18,13 @@ use crate::support::*;
 pub const AMPLE_CREDIT_BYTES: u64 = 1 << 30;
 const QUIET_PERIOD: Duration = Duration::from_millis(400);
 
-pub struct Reader {
+pub struct SubscriptionReader {
     requests: mpsc::Sender<v1::SubscribeRequest>,
     responses: Streaming<v1::SubscribeResponse>,
     started: v1::SubscribeStarted,
 }
 
-impl Reader {
+impl SubscriptionReader {
     pub async fn open(node: &TestNode, stream: &str, from: From, credit_bytes: u64) -> Self {
         let stream = Some(stream_ref(stream));
         let start =
@@ -64,7 +64,7 @@ impl Reader {
         }
     }
 
-    /// Returns all batches up to the caught-up mark, and that mark's cursor.
+    /// Reads until the node reports that the subscription has caught up. Returns the batches and the final cursor.
     pub async fn read_until_caught_up(&mut self) -> (Vec<v1::Batch>, Vec<u8>) {
         let mut batches = Vec::new();
         loop {
@@ -96,8 +96,8 @@ pub fn values_by_partition(batches: &[v1::Batch]) -> BTreeMap<u32, Vec<String>> 
     for batch in batches {
         let records = meridian_batch::decode(batch.batch.clone(), &meridian_batch::Limits::DEFAULT).unwrap();
         for record in records.filter(|record| record.offset.0 >= batch.first_wanted) {
-            let text = String::from_utf8(record.event.value.unwrap().to_vec()).unwrap();
-            values.entry(batch.lane.unwrap().partition).or_default().push(text);
+            let value_text = String::from_utf8(record.event.value.unwrap().to_vec()).unwrap();
+            values.entry(batch.lane.unwrap().partition).or_default().push(value_text);
         }
     }
     values
@@ -113,28 +113,31 @@ async fn starts_from_earliest_latest_time_or_cursor() {
     }
     node.publish_values("a", 1, &["other"]).await;
 
-    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     assert_eq!((reader.started.stream_id, reader.started.partitions), (stream.id, 2));
     let (batches, end_cursor) = reader.read_until_caught_up().await;
-    let expected = BTreeMap::from([
+    let expected_values = BTreeMap::from([
         (0, vec!["one".to_owned(), "two".into(), "three".into(), "late".into()]),
         (1, vec!["other".to_owned()]),
     ]);
-    assert_eq!(values_by_partition(&batches), expected);
+    assert_eq!(values_by_partition(&batches), expected_values);
     for batch in &batches {
         assert!(batch.hlc > 0 && batch.events == 1 && batch.first_wanted == batch.base_offset, "{batch:?}");
     }
 
-    // A subscription resumes from the mark's cursor, and reports that cursor in `started`.
+    // A subscription resumes from the cursor at which the previous one caught up, and reports that cursor in
+    // `started`.
     let mut reader =
-        Reader::open(&node, "a", From::Cursor(end_cursor.clone().into()), AMPLE_CREDIT_BYTES).await;
+        SubscriptionReader::open(&node, "a", From::Cursor(end_cursor.clone().into()), AMPLE_CREDIT_BYTES)
+            .await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 0);
     let cursor = Cursor::from_bytes(&end_cursor).unwrap();
     let us = Origin::first(RegionId(1));
     assert_eq!((cursor.next(us, Partition(0)), cursor.next(us, Partition(1))), (Offset(4), Offset(1)));
     assert_eq!(Cursor::from_bytes(&reader.started.cursor).unwrap(), cursor);
 
-    let mut latest_reader = Reader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT_BYTES).await;
+    let mut latest_reader =
+        SubscriptionReader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT_BYTES).await;
     assert_eq!(latest_reader.read_until_caught_up().await.0.len(), 0);
     node.publish_values("a", 0, &["five"]).await;
     let batch = latest_reader.next_batch().await;
@@ -144,10 +147,11 @@ async fn starts_from_earliest_latest_time_or_cursor() {
     );
 
     // A subscription from a timestamp starts at the first batch with an event at or after it.
-    let mut reader = Reader::open(&node, "a", From::TimeMs(2001), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(&node, "a", From::TimeMs(2001), AMPLE_CREDIT_BYTES).await;
     let (batches, _) = reader.read_until_caught_up().await;
     assert_eq!(values_by_partition(&batches)[&0], ["three", "late", "five"]);
-    let mut reader = Reader::open(&node, "a", From::TimeMs(u64::MAX >> 16), AMPLE_CREDIT_BYTES).await;
+    let mut reader =
+        SubscriptionReader::open(&node, "a", From::TimeMs(u64::MAX >> 16), AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 0, "nothing is so late");
 }
 
@@ -175,7 +179,7 @@ async fn reports_batches_skipped_by_not_before() {
         not_before_ms: Some(not_before_ms),
         ..v1::SubscribeStart::default()
     };
-    let summary = async |reader: &mut Reader| {
+    let summary = async |reader: &mut SubscriptionReader| {
         let mut summary = Vec::new();
         loop {
             match reader.next().await.unwrap() {
@@ -189,20 +193,20 @@ async fn reports_batches_skipped_by_not_before() {
             }
         }
     };
-    let mut reader = Reader::start(&node, start(From::TimeMs(2500), 2500)).await;
+    let mut reader = SubscriptionReader::start(&node, start(From::TimeMs(2500), 2500)).await;
     let (received, end_cursor) = summary(&mut reader).await;
     assert_eq!(received, [(2, "batch"), (6, "skipped"), (6, "batch")]);
 
     // The `not_before_ms` filter also applies to later events, and when resuming from a cursor.
     publish_at_times(&[2499]).await;
     assert_eq!(summary(&mut reader).await.0, [(8, "skipped")]);
-    let mut reader = Reader::start(&node, start(From::Cursor(end_cursor), 2500)).await;
+    let mut reader = SubscriptionReader::start(&node, start(From::Cursor(end_cursor), 2500)).await;
     assert_eq!(summary(&mut reader).await.0, [(8, "skipped")]);
-    let mut reader = Reader::start(&node, start(earliest(), 3001)).await;
+    let mut reader = SubscriptionReader::start(&node, start(earliest(), 3001)).await;
     assert_eq!(summary(&mut reader).await.0, [(6, "skipped"), (6, "batch"), (8, "skipped")]);
 
     // Start at a timestamp after all existing events.
-    let mut reader = Reader::start(&node, start(From::TimeMs(9000), 9000)).await;
+    let mut reader = SubscriptionReader::start(&node, start(From::TimeMs(9000), 9000)).await;
     assert_eq!(summary(&mut reader).await.0, []);
     publish_at_times(&[8999, 9000]).await;
     let mut received = summary(&mut reader).await.0;
@@ -217,7 +221,8 @@ async fn half_closed_client_receives_remaining_credit() {
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
     node.publish_values("a", 0, &["before"]).await;
-    let Reader { requests, mut responses, .. } = Reader::open(&node, "a", earliest(), 100).await;
+    let SubscriptionReader { requests, mut responses, .. } =
+        SubscriptionReader::open(&node, "a", earliest(), 100).await;
     drop(requests);
     let mut received_batches = Vec::new();
     for value in ["one", "two", "three", "four"] {
@@ -248,21 +253,23 @@ async fn mid_batch_start_returns_whole_batch() {
         let mut cursor = Cursor::start(StreamId(stream.id));
         cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(offset));
         let mut reader =
-            Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT_BYTES).await;
+            SubscriptionReader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT_BYTES)
+                .await;
         let (batches, _) = reader.read_until_caught_up().await;
         assert_eq!(batches[0].first_wanted, offset);
         assert!(
             batches[0].base_offset <= offset
                 && offset < batches[0].base_offset + u64::from(batches[0].events)
         );
-        let expected: Vec<String> = (offset..7).map(|n| n.to_string()).collect();
-        assert_eq!(values_by_partition(&batches)[&0], expected);
+        let expected_values: Vec<String> = (offset..7).map(|n| n.to_string()).collect();
+        assert_eq!(values_by_partition(&batches)[&0], expected_values);
     }
     // A cursor beyond the end waits, and starts at the requested offset.
     let mut cursor = Cursor::start(StreamId(stream.id));
     cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(8));
     let mut reader =
-        Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT_BYTES).await;
+        SubscriptionReader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT_BYTES)
+            .await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 0);
     node.publish_batch(batch_request("a", 0, batch_of(&["7", "8"], None))).await.unwrap();
     assert_eq!(values_by_partition(&[reader.next_batch().await])[&0], ["8"]);
@@ -278,7 +285,7 @@ async fn exceeds_credit_by_at_most_one_batch() {
     }
     let batch_bytes = batch_of(&[&value], None).len() as u64;
     for credit in [1, batch_bytes - 1, batch_bytes, batch_bytes + 1, 7 * batch_bytes] {
-        let mut reader = Reader::open(&node, "a", earliest(), credit).await;
+        let mut reader = SubscriptionReader::open(&node, "a", earliest(), credit).await;
         for _ in 0..3 {
             let mut received_bytes = 0;
             while received_bytes < credit {
@@ -292,15 +299,16 @@ async fn exceeds_credit_by_at_most_one_batch() {
             reader.grant_credit(received_bytes).await;
         }
     }
-    // Overdrawn credit must be repaid, or each batch would widen the flow-control window.
-    let mut reader = Reader::open(&node, "a", earliest(), 1).await;
+    // A batch that exceeds the reader's credit leaves a debt, which later credit must repay before the next batch is
+    // sent.
+    let mut reader = SubscriptionReader::open(&node, "a", earliest(), 1).await;
     assert_eq!(reader.next_batch().await.batch.len() as u64, batch_bytes);
     reader.grant_credit(batch_bytes - 1).await;
     assert!(reader.is_quiet().await);
     reader.grant_credit(1).await;
     reader.next_batch().await;
     // Nothing is sent without credit, and credit granted later works the same.
-    let mut reader = Reader::open(&node, "a", earliest(), 0).await;
+    let mut reader = SubscriptionReader::open(&node, "a", earliest(), 0).await;
     assert!(reader.is_quiet().await);
     reader.grant_credit(AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 30);
@@ -322,7 +330,7 @@ async fn delivers_batch_larger_than_read_buffer() {
     // The readers together exceed the delivery budget, but each eventually gets everything.
     let mut readers = Vec::new();
     for _ in 0..6 {
-        let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+        let mut reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
         readers.push(tokio::spawn(async move {
             let (batches, _) = reader.read_until_caught_up().await;
             batches.iter().map(|batch| u64::from(batch.events)).sum::<u64>()
@@ -337,17 +345,18 @@ async fn delivers_batch_larger_than_read_buffer() {
 async fn sees_catalog_changes_and_rejects_second_start() {
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
-    let mut reader = Reader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT_BYTES).await;
+    let mut reader =
+        SubscriptionReader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT_BYTES).await;
     reader.read_until_caught_up().await;
     let settings = Some(v1::StreamSettings { partitions: 2, ..v1::StreamSettings::default() });
-    let update = v1::UpdateStreamRequest {
+    let update_request = v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
         settings,
         expected_version: 0,
         has_region_retention: true,
         has_min_regions: true,
     };
-    node.streams().update_stream(update).await.unwrap();
+    node.streams().update_stream(update_request).await.unwrap();
     node.publish_values("a", 1, &["new"]).await;
     assert_eq!(
         values_by_partition(&[reader.next_batch().await])[&1],
@@ -355,7 +364,7 @@ async fn sees_catalog_changes_and_rejects_second_start() {
         "a partition that came later is read from its start"
     );
 
-    let mut double_start_reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut double_start_reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     let start = v1::SubscribeStart { stream: Some(stream_ref("a")), ..v1::SubscribeStart::default() };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
     double_start_reader.requests.send(start).await.unwrap();
@@ -399,7 +408,7 @@ async fn disconnects_stalled_reader() {
     for _ in 0..8 {
         node.publish_batch(batch_request("a", 0, batch_of(&[&value], None))).await.unwrap();
     }
-    let mut slow_reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut slow_reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     wait_for_cut_off(&node, 1).await;
     let error = loop {
         if let Err(error) = slow_reader.next().await {
@@ -408,7 +417,7 @@ async fn disconnects_stalled_reader() {
     };
     assert_eq!(error.reason, SlowReader, "{error}");
     // The disconnected reader's subscriber slot is free again.
-    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 8);
     // If a reader does not even read the error, only its call is reset. Other calls on the connection continue.
     drop(reader);
@@ -511,7 +520,7 @@ async fn waits_for_repair_then_reports_damage() {
     flip_bit(&location);
     node.restart().await;
 
-    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     assert_eq!(values_by_partition(&[reader.next_batch().await])[&0], ["one"]);
     assert!(reader.is_quiet().await, "neither an error nor that this is all");
     // Other lanes are unaffected.
@@ -527,7 +536,7 @@ async fn waits_for_repair_then_reports_damage() {
     );
 
     flip_bit(&location);
-    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     let start = std::time::Instant::now();
     let error = loop {
         match reader.next().await {

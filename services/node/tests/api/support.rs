@@ -32,8 +32,8 @@ use crate::stalled_disk::DiskStaller;
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_MESSAGE_BYTES: usize = 32 << 20;
 
-/// Parent of this run's data directories. A later run deletes it, because a stopping node aborts the process if its
-/// directory disappears.
+/// Parent of this test run's data directories. Only a later run deletes it, because a node that is still stopping
+/// aborts the process if its directory disappears.
 static RUN_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     let runs = Path::new(env!("CARGO_TARGET_TMPDIR")).join("node-api");
     std::fs::create_dir_all(&runs).unwrap();
@@ -245,12 +245,12 @@ impl TestNode {
 
     /// Reads a series from `/metrics`. A labelled series that does not exist yet counts as 0.
     pub async fn metric(&self, name: &str) -> u64 {
-        let text = self.http_get("/metrics").await;
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        let metrics_text = self.http_get("/metrics").await;
+        let line = metrics_text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         match line {
             Some(value) => value.parse().unwrap(),
             None => {
-                assert!(name.contains('{'), "there is no {name} in:\n{text}");
+                assert!(name.contains('{'), "there is no {name} in:\n{metrics_text}");
                 0
             }
         }

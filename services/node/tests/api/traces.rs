@@ -62,8 +62,8 @@ impl FakeCollector {
                     span.end_time_unix_nano >= span.start_time_unix_nano && span.parent_span_id.is_empty()
                 );
                 assert_eq!(string_attribute(&span.attributes, "messaging.destination.name"), "orders");
-                let hex = |id: &[u8]| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-                let linked_traces = span.links.iter().map(|link| hex(&link.trace_id)).collect();
+                let to_hex = |id: &[u8]| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+                let linked_traces = span.links.iter().map(|link| to_hex(&link.trace_id)).collect();
                 let region = string_attribute(&attributes, "meridian.region");
                 self.0.lock().push(ReceivedSpan { region, name: span.name, linked_traces });
             }
@@ -74,8 +74,8 @@ impl FakeCollector {
     fn spans(&self) -> Vec<(String, String)> {
         let mut spans = self.0.lock().clone();
         spans.sort();
-        let trace = &SAMPLED_TRACEPARENT[3..35];
-        assert!(spans.iter().all(|span| span.linked_traces == [trace]), "{spans:?}");
+        let sampled_trace_id = &SAMPLED_TRACEPARENT[3..35];
+        assert!(spans.iter().all(|span| span.linked_traces == [sampled_trace_id]), "{spans:?}");
         spans.into_iter().map(|span| (span.region, span.name)).collect()
     }
 }
@@ -117,8 +117,8 @@ async fn publish_traced(node: &TestNode, traceparents: &[&'static str]) {
     }
 }
 
-fn owned_pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
-    expected.iter().map(|(region, name)| ((*region).to_owned(), (*name).to_owned())).collect()
+fn owned_pairs(expected_spans: &[(&str, &str)]) -> Vec<(String, String)> {
+    expected_spans.iter().map(|(region, name)| ((*region).to_owned(), (*name).to_owned())).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -126,8 +126,8 @@ async fn traces_only_sampled_events_across_regions() {
     let collector = FakeCollector::default();
     let (listener, address) = bind_listener().await;
     let service = TraceServiceServer::new(collector.clone());
-    let serving = tonic::transport::Server::builder().add_service(service);
-    tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
+    let server_router = tonic::transport::Server::builder().add_service(service);
+    tokio::spawn(server_router.serve_with_incoming(TcpListenerStream::new(listener)));
 
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], with_tracing(address)).await;
     nodes[0].create_stream("orders", 1).await;
@@ -147,14 +147,14 @@ async fn traces_only_sampled_events_across_regions() {
     wait_until("the third region has them", async || nodes[2].end_offset("orders", 0).await == 3).await;
     drop(consumer);
 
-    let expected = [
+    let expected_spans = [
         ("ap", "mirror orders"),
         ("eu", "deliver orders"),
         ("eu", "mirror orders"),
         ("us", "commit orders"),
         ("us", "publish orders"),
     ];
-    wait_until("all spans have come", async || collector.spans().len() >= expected.len()).await;
+    wait_until("all spans have come", async || collector.spans().len() >= expected_spans.len()).await;
     // Stopping the nodes flushes any further spans.
     for node in &nodes {
         node.request_stop();
@@ -162,7 +162,7 @@ async fn traces_only_sampled_events_across_regions() {
     for node in &mut nodes {
         node.wait_stopped().await;
     }
-    assert_eq!(collector.spans(), owned_pairs(&expected));
+    assert_eq!(collector.spans(), owned_pairs(&expected_spans));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -32,10 +32,10 @@ pub enum ConnectionId {
     Extra(NodeId),
 }
 
-/// An input to [`Connections::step`].
+/// An input to [`LinkConnections::step`].
 #[derive(Clone, Debug)]
 pub enum ConnectionsInput {
-    /// A connection's peer was accepted.
+    /// A connection was established and its peer passed the handshake.
     Connected(ConnectionId),
     /// A connection was lost or could not be established.
     Lost(ConnectionId),
@@ -62,7 +62,7 @@ pub enum ConnectionsInput {
     Tick,
 }
 
-/// An action that [`Connections`] asks its driver to perform.
+/// An action that [`LinkConnections`] asks its driver to perform.
 #[derive(Clone, Debug)]
 pub enum ConnectionsEffect {
     /// An effect for one connection. [`LinkEffect::Reconnect`] occurs only for the main connection.
@@ -75,7 +75,7 @@ pub enum ConnectionsEffect {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionState {
-    /// Closed, and not to be dialled again before this time.
+    /// The connection is closed, and must not be dialled again before the given time.
     Closed(Timestamp),
     Opening,
     Open,
@@ -98,35 +98,36 @@ struct ShardAssignment {
     connection: ConnectionId,
     /// The connection that the shard is moving to, and the earliest time to fetch it there.
     pending_move: Option<(ConnectionId, Timestamp)>,
-    /// The last node that rejected the shard as unknown, and since when every node asked has done so.
+    /// The last node that replied that it does not store the shard, and the time since which every node asked has
+    /// replied so.
     rejected_by: Option<(NodeId, Timestamp)>,
 }
 
 /// The connections of one link, and the assignment of shards to them.
 #[derive(Debug)]
-pub struct Connections {
+pub struct LinkConnections {
     config: LinkConfig,
     /// Varies the choice of source node for a shard, so that the nodes of this region do not all pick the same source.
-    holder_choice_seed: u32,
+    source_choice_seed: u32,
     connections: BTreeMap<ConnectionId, Connection>,
     assignments: BTreeMap<ShardId, ShardAssignment>,
     stall_clock: StallClock,
-    latest_time: Timestamp,
+    latest_seen_time: Timestamp,
     evicted_reconnects_and_stalls: (u64, u64),
 }
 
-impl Connections {
+impl LinkConnections {
     /// Creates the state of a disconnected link of `local_node`.
     pub fn new(config: LinkConfig, local_node: NodeId) -> Self {
         let mut connections = BTreeMap::new();
         connections.insert(ConnectionId::Main, Connection::new(LinkCore::new(config)));
         Self {
             config,
-            holder_choice_seed: local_node.0,
+            source_choice_seed: local_node.0,
             connections,
             assignments: BTreeMap::new(),
             stall_clock: StallClock::default(),
-            latest_time: Timestamp(0),
+            latest_seen_time: Timestamp(0),
             evicted_reconnects_and_stalls: (0, 0),
         }
     }
@@ -142,7 +143,7 @@ impl Connections {
         match input {
             ConnectionsInput::Connected(id) => self.on_connected(id, now, effects_out),
             ConnectionsInput::Lost(id) => self.on_lost(id, now, effects_out),
-            ConnectionsInput::Retire(node) => self.retire(node, now, effects_out),
+            ConnectionsInput::Retire(node) => self.close_extra_connection(node, now, effects_out),
             ConnectionsInput::MirrorChanged(shard, mirror) => {
                 self.on_mirror_state(shard, mirror, now, effects_out)
             }
@@ -153,8 +154,8 @@ impl Connections {
                 }) {
                     let rejection = LinkInput::Rejected { shard, reason, last_seq, message };
                     if reason == RejectReason::UnknownShard {
-                        // Send a stop, because the rejection may answer an earlier fetch while the source serves the
-                        // latest one.
+                        // Cancel the fetch explicitly, because this rejection may answer an earlier fetch while the
+                        // source is still serving the latest one.
                         effects_out.push(ConnectionsEffect::On(connection, LinkEffect::Stop(shard)));
                         self.on_unknown_shard(connection, shard, &holders, rejection, now, effects_out);
                     } else {
@@ -168,7 +169,7 @@ impl Connections {
     }
 
     fn handle_clock_regression(&mut self, now: Timestamp) {
-        if now < self.latest_time {
+        if now < self.latest_seen_time {
             for connection in self.connections.values_mut() {
                 connection.last_progress_at = connection.last_progress_at.min(now);
                 connection.last_used_at = connection.last_used_at.min(now);
@@ -182,7 +183,7 @@ impl Connections {
                 rejected_by.chain(pending_move).for_each(|time| *time = (*time).min(now));
             }
         }
-        self.latest_time = now;
+        self.latest_seen_time = now;
     }
 
     fn on_connected(&mut self, id: ConnectionId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
@@ -190,8 +191,8 @@ impl Connections {
         connection.state = ConnectionState::Open;
         connection.last_used_at = now;
         if id == ConnectionId::Main {
-            // Forget earlier rejections, because the main connection may now reach a node with fresher shard
-            // locations.
+            // Forget earlier rejections, because the main connection may now reach a node that knows better where the
+            // shards are stored.
             self.assignments.values_mut().for_each(|assignment| assignment.rejected_by = None);
         }
         self.step_connection(id, LinkInput::Connected, now, effects_out);
@@ -214,7 +215,12 @@ impl Connections {
         self.return_to_main(id, now, effects_out);
     }
 
-    fn retire(&mut self, node: NodeId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+    fn close_extra_connection(
+        &mut self,
+        node: NodeId,
+        now: Timestamp,
+        effects_out: &mut Vec<ConnectionsEffect>,
+    ) {
         let id = ConnectionId::Extra(node);
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if !matches!(connection.state, ConnectionState::Closed(_)) {
@@ -257,17 +263,18 @@ impl Connections {
             rejected_by: None,
         });
         let (current_connection, is_leader) = (assignment.connection, mirror.leader_epoch.is_some());
-        let previous_durable = self
+        let previous_durable_seq = self
             .connections
             .get(&current_connection)
             .and_then(|connection| connection.core.durable_seq(shard));
-        if previous_durable.is_some_and(|previous_durable| mirror.durable_seq > previous_durable) {
+        if previous_durable_seq.is_some_and(|previous_durable_seq| mirror.durable_seq > previous_durable_seq)
+        {
             self.record_progress(current_connection, shard, now);
         }
         self.step_connection(current_connection, LinkInput::MirrorChanged(shard, mirror), now, effects_out);
         if !is_leader && current_connection != ConnectionId::Main {
-            // Another node of this region mirrors the shard now, so stop the shard from keeping an extra connection
-            // open.
+            // Another node of this region mirrors the shard now. Move the shard to the main connection, so that the
+            // extra connection can close.
             self.reassign(shard, ConnectionId::Main, now, now, effects_out);
         }
         self.try_finish_move(shard, now, effects_out);
@@ -309,22 +316,23 @@ impl Connections {
         let retry_at = Timestamp(now.0 + self.config.retry_delay_ms);
         let Some(assignment) = self.assignments.get_mut(&shard) else { return };
         if let ConnectionId::Extra(node) = id {
-            let since = assignment.rejected_by.map_or(now, |(_, since)| since);
-            assignment.rejected_by = Some((node, since));
+            let rejected_since = assignment.rejected_by.map_or(now, |(_, rejected_since)| rejected_since);
+            assignment.rejected_by = Some((node, rejected_since));
             return self.reassign(shard, ConnectionId::Main, retry_at, now, effects_out);
         }
         // The source's shard locations are stale if the nodes that it names keep rejecting the shard too.
-        let is_stale =
-            assignment.rejected_by.is_some_and(|(_, since)| now.0 >= since.0 + self.config.stall_timeout_ms);
+        let are_locations_stale = assignment
+            .rejected_by
+            .is_some_and(|(_, rejected_since)| now.0 >= rejected_since.0 + self.config.stall_timeout_ms);
         self.step_connection(id, rejection, now, effects_out);
-        if holders.is_empty() || is_stale {
-            // The main connection eventually fails over to a node that may have fresher information.
+        if holders.is_empty() || are_locations_stale {
+            // Do nothing: the main connection eventually fails over to a node that may know where the shard is stored.
             return;
         }
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.core.defer_fetch(shard, retry_at);
         }
-        if let Some(node) = self.choose_holder(shard, holders, now) {
+        if let Some(node) = self.choose_source_node(shard, holders, now) {
             self.open(node, now, effects_out);
             self.reassign(shard, ConnectionId::Extra(node), now, now, effects_out);
         }
@@ -332,10 +340,10 @@ impl Connections {
 
     /// Picks the node to fetch a shard from. Avoids the node that last rejected the shard, then prefers connected
     /// nodes, then the least loaded. Returns `None` while all are in backoff.
-    fn choose_holder(&self, shard: ShardId, holders: &[NodeId], now: Timestamp) -> Option<NodeId> {
+    fn choose_source_node(&self, shard: ShardId, holders: &[NodeId], now: Timestamp) -> Option<NodeId> {
         let rejected_by =
             self.assignments.get(&shard).and_then(|assignment| assignment.rejected_by).map(|(node, _)| node);
-        let rank = |node: NodeId| {
+        let rank_node = |node: NodeId| {
             let id = ConnectionId::Extra(node);
             let shard_count =
                 self.assignments.values().filter(|assignment| assignment.connection == id).count();
@@ -344,10 +352,10 @@ impl Connections {
                 Some(ConnectionState::Closed(_)) | None => true,
                 Some(ConnectionState::Opening | ConnectionState::Open) => false,
             };
-            let distance_from_seed = node.0.wrapping_sub(self.holder_choice_seed);
+            let distance_from_seed = node.0.wrapping_sub(self.source_choice_seed);
             Some((Some(node) == rejected_by, is_closed, shard_count, distance_from_seed, node))
         };
-        holders.iter().filter_map(|node| rank(*node)).min().map(|(.., node)| node)
+        holders.iter().filter_map(|node| rank_node(*node)).min().map(|(.., node)| node)
     }
 
     fn open(&mut self, node: NodeId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
@@ -408,8 +416,8 @@ impl Connections {
     }
 
     fn tick(&mut self, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
-        let ids: Vec<ConnectionId> = self.connections.keys().copied().collect();
-        for id in ids {
+        let connection_ids: Vec<ConnectionId> = self.connections.keys().copied().collect();
+        for id in connection_ids {
             self.step_connection(id, LinkInput::Tick, now, effects_out);
             self.close_if_idle(id, now, effects_out);
         }
@@ -419,8 +427,8 @@ impl Connections {
                 self.stall_clock.observe(shard, wait_state, connection.last_progress_at, now);
             }
         }
-        // Count waits above a fifth of `stall_ms` as stalled time. That exceeds a busy link's scheduling delays, but
-        // is far below the reconnect timeout.
+        // Count waits longer than a fifth of `stall_timeout_ms` as stalled time. This threshold exceeds a busy link's
+        // scheduling delays, but is far below the reconnect timeout.
         self.stall_clock.accumulate(Duration::from_millis(self.config.stall_timeout_ms / 5), now);
     }
 
@@ -487,26 +495,26 @@ impl Connections {
         }
     }
 
-    /// Gives each open or opening connection an equal share of the flow-control credit. One connection's surplus moves
-    /// to the others only once it is unused, so the sum never exceeds the link's budget.
+    /// Gives each open or opening connection an equal share of the flow-control credit. A connection's surplus is
+    /// reassigned only once it is unused, so the total never exceeds the link's budget.
     fn split_credit(&mut self, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         let is_active = |id: ConnectionId, connection: &Connection| {
             id == ConnectionId::Main || !matches!(connection.state, ConnectionState::Closed(_))
         };
         let extra_connections =
             self.connections.iter().filter(|(id, connection)| is_active(**id, connection)).count() as u64 - 1;
-        let budget = self.config.credit_bytes;
-        let credit_share = budget / (extra_connections + 1);
-        let target = |id: ConnectionId, connection: &Connection| match id {
+        let budget_bytes = self.config.credit_bytes;
+        let credit_share = budget_bytes / (extra_connections + 1);
+        let target_credit = |id: ConnectionId, connection: &Connection| match id {
             _ if !is_active(id, connection) => 0,
-            ConnectionId::Main => budget - credit_share * extra_connections,
+            ConnectionId::Main => budget_bytes - credit_share * extra_connections,
             ConnectionId::Extra(_) => credit_share,
         };
         let mut allotments = Vec::new();
         for (&id, connection) in &self.connections {
-            let target = target(id, connection);
-            if connection.core.credit_target() > target {
-                allotments.push((id, target));
+            let target_credit = target_credit(id, connection);
+            if connection.core.credit_target() > target_credit {
+                allotments.push((id, target_credit));
             }
         }
         for (id, bytes) in allotments.drain(..) {
@@ -514,15 +522,17 @@ impl Connections {
         }
         let total_allotted: u64 =
             self.connections.values().map(|connection| connection.core.allotted_credit_bytes()).sum();
-        let mut free_credit = budget.saturating_sub(total_allotted);
+        let mut free_credit = budget_bytes.saturating_sub(total_allotted);
         for (&id, connection) in &self.connections {
-            let (allotted, target) = (connection.core.allotted_credit_bytes(), target(id, connection));
-            let extra_credit = target.saturating_sub(allotted).min(free_credit);
+            let (allotted, target_credit) =
+                (connection.core.allotted_credit_bytes(), target_credit(id, connection));
+            let extra_credit = target_credit.saturating_sub(allotted).min(free_credit);
             if extra_credit > 0
-                || (connection.core.credit_target() < target && allotted > connection.core.credit_target())
+                || (connection.core.credit_target() < target_credit
+                    && allotted > connection.core.credit_target())
             {
                 free_credit -= extra_credit;
-                allotments.push((id, (allotted + extra_credit).min(target)));
+                allotments.push((id, (allotted + extra_credit).min(target_credit)));
             }
         }
         for (id, bytes) in allotments {
@@ -542,7 +552,7 @@ impl Connections {
         (link_status.reconnect_count, link_status.stall_count) = self.evicted_reconnects_and_stalls;
         (link_status.is_lag_known, link_status.oldest_missing_age) =
             (!self.assignments.is_empty(), Some(Duration::ZERO));
-        let mut states = Vec::new();
+        let mut connection_states = Vec::new();
         for (&id, connection) in &self.connections {
             let status = connection.core.status(now);
             link_status.lag_events += status.lag_events;
@@ -562,25 +572,27 @@ impl Connections {
             if id == ConnectionId::Main
                 || self.assignments.values().any(|assignment| assignment.connection == id)
             {
-                states.push(status.state);
+                connection_states.push(status.state);
                 link_status.is_lag_known &= status.is_lag_known;
             }
         }
         let states_by_severity = [LinkState::Faulted, LinkState::Stalled, LinkState::Connecting];
-        link_status.state =
-            states_by_severity.into_iter().find(|state| states.contains(state)).unwrap_or(LinkState::Live);
+        link_status.state = states_by_severity
+            .into_iter()
+            .find(|state| connection_states.contains(state))
+            .unwrap_or(LinkState::Live);
         link_status
     }
 }
 
 impl Connection {
     fn new(core: LinkCore) -> Self {
-        let zero = Timestamp(0);
+        let time_zero = Timestamp(0);
         Self {
             core,
-            state: ConnectionState::Closed(zero),
-            last_progress_at: zero,
-            last_used_at: zero,
+            state: ConnectionState::Closed(time_zero),
+            last_progress_at: time_zero,
+            last_used_at: time_zero,
             consecutive_failures: 0,
         }
     }

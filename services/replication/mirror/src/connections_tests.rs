@@ -1,4 +1,4 @@
-//! Tests the invariants of `Connections` against well-behaved fake source nodes.
+//! Tests the invariants of `LinkConnections` against well-behaved fake source nodes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
@@ -29,13 +29,13 @@ struct FakeSource {
 
 /// A link, the nodes of its source region, and the mirrored shards.
 struct Fixture {
-    link: Connections,
+    link: LinkConnections,
     now_ms: u64,
     logs: Vec<Vec<Frame>>,
     /// The nodes that hold each shard.
-    holders: Vec<BTreeSet<u32>>,
+    replica_nodes: Vec<BTreeSet<u32>>,
     /// If set, the node ids that sources report as storing a shard, in place of the true ids.
-    holder_hints: Option<Vec<u32>>,
+    reported_replica_nodes: Option<Vec<u32>>,
     sources: BTreeMap<ConnectionId, FakeSource>,
     dialling_nodes: BTreeSet<NodeId>,
     /// The appended and durable seq of each mirrored shard.
@@ -43,7 +43,7 @@ struct Fixture {
     /// Messages that the nodes have sent and the link has not received yet.
     inbox: VecDeque<ConnectionsInput>,
     dial_history: Vec<(u64, NodeId)>,
-    reconnects: u32,
+    reconnect_count: u32,
     /// Whether to drop the main connection after the current effects are applied.
     should_drop_main: bool,
 }
@@ -52,19 +52,19 @@ impl Fixture {
     /// Connects the main connection to node 1. `holders` lists the nodes that hold each shard.
     fn new(holders: &[&[u32]]) -> Self {
         let mut fixture = Self {
-            link: Connections::new(CONFIG, NodeId(0)),
+            link: LinkConnections::new(CONFIG, NodeId(0)),
             now_ms: 1_000_000_000,
             logs: (0..holders.len())
                 .map(|index| build_log(shard(index as u16), 1, FRAME_COUNT, 60))
                 .collect(),
-            holders: holders.iter().map(|nodes| nodes.iter().copied().collect()).collect(),
-            holder_hints: None,
+            replica_nodes: holders.iter().map(|nodes| nodes.iter().copied().collect()).collect(),
+            reported_replica_nodes: None,
             sources: BTreeMap::new(),
             dialling_nodes: BTreeSet::new(),
             mirror_seqs: vec![(0, 0); holders.len()],
             inbox: VecDeque::new(),
             dial_history: Vec::new(),
-            reconnects: 0,
+            reconnect_count: 0,
             should_drop_main: false,
         };
         for index in 0..holders.len() {
@@ -110,14 +110,14 @@ impl Fixture {
 
     fn apply_effect(&mut self, id: ConnectionId, effect: LinkEffect) {
         if let LinkEffect::Append(shard, _, frames) = &effect {
-            let mirror = &mut self.mirror_seqs[usize::from(shard.no.0)];
-            assert_eq!(frames[0].header.seq.0, mirror.0 + 1, "n+1 after n");
-            mirror.0 += frames.len() as u64;
+            let mirror_seqs = &mut self.mirror_seqs[usize::from(shard.no.0)];
+            assert_eq!(frames[0].header.seq.0, mirror_seqs.0 + 1, "n+1 after n");
+            mirror_seqs.0 += frames.len() as u64;
             return;
         }
         if matches!(effect, LinkEffect::Reconnect) {
             assert_eq!(id, ConnectionId::Main);
-            self.reconnects += 1;
+            self.reconnect_count += 1;
             self.should_drop_main = true;
             return;
         }
@@ -131,12 +131,14 @@ impl Fixture {
         match effect {
             LinkEffect::Fetch { shard, from_seq, .. } => {
                 let index = usize::from(shard.no.0);
-                let input = if self.holders[index].contains(&source.node) {
+                let input = if self.replica_nodes[index].contains(&source.node) {
                     source.next_seq_by_shard.insert(shard, from_seq.0);
                     ConnectionsInput::Received(id, LinkInput::Mark(shard, source_mark(FRAME_COUNT)))
                 } else {
-                    let holders =
-                        self.holder_hints.clone().unwrap_or(self.holders[index].iter().copied().collect());
+                    let holders = self
+                        .reported_replica_nodes
+                        .clone()
+                        .unwrap_or(self.replica_nodes[index].iter().copied().collect());
                     let holders = holders.into_iter().filter(|node| *node != source.node).map(NodeId);
                     rejection(id, shard, holders.collect())
                 };
@@ -147,9 +149,10 @@ impl Fixture {
             }
             LinkEffect::Credit(bytes) => source.credit_bytes += bytes as i64,
             LinkEffect::Withdraw(bytes) => {
-                let returned = source.credit_bytes.clamp(0, bytes as i64);
-                source.credit_bytes -= returned;
-                self.inbox.push_back(ConnectionsInput::Received(id, LinkInput::Withdrawn(returned as u64)));
+                let returned_bytes = source.credit_bytes.clamp(0, bytes as i64);
+                source.credit_bytes -= returned_bytes;
+                self.inbox
+                    .push_back(ConnectionsInput::Received(id, LinkInput::Withdrawn(returned_bytes as u64)));
             }
             LinkEffect::Ping => {
                 self.inbox
@@ -220,12 +223,12 @@ impl Fixture {
     fn push_frames(&mut self) {
         let ids: Vec<ConnectionId> = self.sources.keys().copied().collect();
         for id in ids {
-            let fetched: Vec<ShardId> = self
+            let fetched_shards: Vec<ShardId> = self
                 .sources
                 .get(&id)
                 .map(|source| source.next_seq_by_shard.keys().copied().collect())
                 .unwrap_or_default();
-            for shard in fetched {
+            for shard in fetched_shards {
                 let Some(source) = self.sources.get_mut(&id).filter(|source| source.credit_bytes > 0) else {
                     break;
                 };
@@ -251,8 +254,8 @@ impl Fixture {
         self.logs[0][0].encoded_len() as u64
     }
 
-    fn advance(&mut self, millis: u64) {
-        for _ in 0..millis / 100 {
+    fn advance_clock(&mut self, duration_ms: u64) {
+        for _ in 0..duration_ms / 100 {
             self.now_ms += 100;
             self.step(ConnectionsInput::Tick);
             self.deliver_messages();
@@ -261,10 +264,10 @@ impl Fixture {
 
     /// Runs without faults until all frames are mirrored. Returns the elapsed milliseconds.
     fn run_until_caught_up(&mut self) -> u64 {
-        let start = self.now_ms;
+        let start_ms = self.now_ms;
         while self.mirror_seqs.iter().any(|(_, durable)| *durable < FRAME_COUNT) {
             assert!(
-                self.now_ms < start + 60_000,
+                self.now_ms < start_ms + 60_000,
                 "{:?} after a minute: {:?}",
                 self.mirror_seqs,
                 self.link.assignments
@@ -272,7 +275,7 @@ impl Fixture {
             if !self.sources.contains_key(&ConnectionId::Main) {
                 self.connect_main(1);
             }
-            self.advance(100);
+            self.advance_clock(100);
             self.open_all();
             self.deliver_messages();
             self.push_frames();
@@ -281,7 +284,7 @@ impl Fixture {
             }
             self.deliver_messages();
         }
-        self.now_ms - start
+        self.now_ms - start_ms
     }
 
     fn check_invariants(&self) {
@@ -302,9 +305,9 @@ impl Fixture {
                 "{shard} is on one connection, and on that where it should be"
             );
         }
-        let allotted: u64 =
+        let allotted_bytes: u64 =
             self.link.connections.values().map(|connection| connection.core.allotted_credit_bytes()).sum();
-        assert!(allotted <= CREDIT_BUDGET_BYTES, "{allotted} bytes are allotted");
+        assert!(allotted_bytes <= CREDIT_BUDGET_BYTES, "{allotted_bytes} bytes are allotted");
         // Unused credit plus unstored bytes may exceed the budget by one frame per connection.
         let unused_credit: i64 = self.sources.values().map(|source| source.credit_bytes.max(0)).sum();
         let pending_bytes: u64 = self
@@ -312,10 +315,10 @@ impl Fixture {
             .iter()
             .map(|(appended, durable)| (appended - durable) * self.frame_bytes())
             .sum();
-        let limit = CREDIT_BUDGET_BYTES + self.frame_bytes() * self.link.connections.len() as u64;
+        let limit_bytes = CREDIT_BUDGET_BYTES + self.frame_bytes() * self.link.connections.len() as u64;
         assert!(
-            unused_credit as u64 + pending_bytes <= limit,
-            "{unused_credit} may come, {pending_bytes} wait, at most {limit}"
+            unused_credit as u64 + pending_bytes <= limit_bytes,
+            "{unused_credit} may come, {pending_bytes} wait, at most {limit_bytes}"
         );
     }
 
@@ -353,12 +356,12 @@ fn opens_no_extra_connection_if_main_holds_all_shards() {
 }
 
 #[test]
-fn fetches_each_shard_from_holder_without_reconnecting() {
+fn fetches_each_shard_from_its_replica_without_reconnecting() {
     let mut fixture = Fixture::new(&[&[1], &[2], &[3], &[4], &[2]]);
     let elapsed_ms = fixture.run_until_caught_up();
     assert_eq!(fixture.dial_history.len(), 3, "a connection to each other node");
     assert_eq!(
-        (fixture.reconnects, fixture.status().reconnect_count, fixture.status().stall_count),
+        (fixture.reconnect_count, fixture.status().reconnect_count, fixture.status().stall_count),
         (0, 0, 0)
     );
     assert_eq!((fixture.status().extra_connections, fixture.status().state), (3, LinkState::Live));
@@ -382,10 +385,10 @@ fn splits_credit_and_reclaims_it_from_idle_connections() {
     fixture.deliver_messages();
     fixture.open_all();
     fixture.deliver_messages();
-    let allotted = |fixture: &Fixture, id| fixture.link.connections[&id].core.allotted_credit_bytes();
+    let allotted_bytes = |fixture: &Fixture, id| fixture.link.connections[&id].core.allotted_credit_bytes();
     let ids = [ConnectionId::Main, ConnectionId::Extra(NodeId(2)), ConnectionId::Extra(NodeId(3))];
     assert_eq!(
-        ids.map(|id| allotted(&fixture, id)),
+        ids.map(|id| allotted_bytes(&fixture, id)),
         [
             CREDIT_BUDGET_BYTES - 2 * (CREDIT_BUDGET_BYTES / 3),
             CREDIT_BUDGET_BYTES / 3,
@@ -395,7 +398,7 @@ fn splits_credit_and_reclaims_it_from_idle_connections() {
     assert!(ids.iter().all(|id| fixture.sources[id].credit_bytes > 0), "a frame passes on any");
     // All shards move to the main connection's node.
     fixture.run_until_caught_up();
-    fixture.holders = vec![[1].into(); 3];
+    fixture.replica_nodes = vec![[1].into(); 3];
     for index in [2, 3] {
         fixture.sources.get_mut(&ConnectionId::Extra(NodeId(index))).unwrap().next_seq_by_shard.clear();
         fixture.inbox.push_back(rejection(
@@ -405,22 +408,22 @@ fn splits_credit_and_reclaims_it_from_idle_connections() {
         ));
     }
     fixture.deliver_messages();
-    fixture.advance(IDLE_TIMEOUT_MS - 1_000);
+    fixture.advance_clock(IDLE_TIMEOUT_MS - 1_000);
     assert_eq!(fixture.status().extra_connections, 2);
-    fixture.advance(2_000);
+    fixture.advance_clock(2_000);
     assert_eq!(
-        (fixture.status().extra_connections, allotted(&fixture, ConnectionId::Main)),
+        (fixture.status().extra_connections, allotted_bytes(&fixture, ConnectionId::Main)),
         (0, CREDIT_BUDGET_BYTES),
         "connections without shards end"
     );
     assert_eq!(fixture.sources[&ConnectionId::Main].credit_bytes, CREDIT_BUDGET_BYTES as i64);
     assert_eq!(fixture.status().reconnect_count, 0);
-    fixture.advance(EVICT_CLOSED_AFTER_MS);
+    fixture.advance_clock(EVICT_CLOSED_AFTER_MS);
     assert_eq!(fixture.link.connections.len(), 1, "and are forgotten");
 }
 
 #[test]
-fn lost_connection_fails_over_to_another_holder() {
+fn lost_connection_fails_over_to_another_replica() {
     let mut fixture = Fixture::new(&[&[1], &[2, 3]]);
     fixture.deliver_messages();
     let first_holder = fixture.dial_history[0].1;
@@ -435,12 +438,12 @@ fn lost_connection_fails_over_to_another_holder() {
     );
     fixture.mark_durable(1);
     assert_eq!(fixture.connection_of(1), ConnectionId::Main);
-    fixture.advance(300);
+    fixture.advance_clock(300);
     let second_holder = fixture.dial_history[1].1;
     assert_ne!(first_holder, second_holder);
     fixture.run_until_caught_up();
     assert_eq!(fixture.status().reconnect_count, 1, "of the connection");
-    assert_eq!(fixture.reconnects, 0, "the main connection stands");
+    assert_eq!(fixture.reconnect_count, 0, "the main connection stands");
 }
 
 #[test]
@@ -451,7 +454,7 @@ fn detects_stalled_connection_without_reconnecting_others() {
     fixture.deliver_messages();
     // Node 2 has frames but sends none, unlike node 1.
     for _ in 0..99 {
-        fixture.advance(100);
+        fixture.advance_clock(100);
         let main = fixture.sources.get_mut(&ConnectionId::Main).unwrap();
         main.next_seq_by_shard.clear();
     }
@@ -465,7 +468,7 @@ fn detects_stalled_connection_without_reconnecting_others() {
 }
 
 #[test]
-fn backs_off_from_unreachable_holders_without_reconnecting_main() {
+fn backs_off_from_unreachable_replicas_without_reconnecting_main() {
     let mut fixture = Fixture::new(&[&[1], &[2]]);
     fixture.deliver_messages();
     let mut is_fully_stored = false;
@@ -478,11 +481,11 @@ fn backs_off_from_unreachable_holders_without_reconnecting_main() {
         while let Some(node) = fixture.dialling_nodes.pop_first() {
             fixture.step(ConnectionsInput::Lost(ConnectionId::Extra(node)));
         }
-        fixture.advance(100);
+        fixture.advance_clock(100);
     }
     let dial_count = fixture.dial_history.len();
     assert!((15..40).contains(&dial_count), "{dial_count} tries in two minutes");
-    assert_eq!(fixture.reconnects, 0, "its shard is nowhere else");
+    assert_eq!(fixture.reconnect_count, 0, "its shard is nowhere else");
     assert!(fixture.status().state == LinkState::Connecting, "{:?}", fixture.status());
     assert!(fixture.status().stalled_time > Duration::from_secs(110), "{:?}", fixture.status().stalled_time);
 }
@@ -490,23 +493,23 @@ fn backs_off_from_unreachable_holders_without_reconnecting_main() {
 #[test]
 fn reconnects_if_source_keeps_naming_wrong_node_for_shard() {
     let mut fixture = Fixture::new(&[&[1], &[3]]);
-    // The source names node 2 as the holder, but node 2 rejects the shard.
-    fixture.holder_hints = Some(vec![2]);
-    let mut fetches = 0;
-    while fixture.reconnects == 0 {
+    // The source reports that node 2 stores the shard, but node 2 rejects the fetch.
+    fixture.reported_replica_nodes = Some(vec![2]);
+    let mut fetch_count = 0;
+    while fixture.reconnect_count == 0 {
         assert!(fixture.now_ms < 1_000_060_000, "it stays for ever");
-        fixture.advance(100);
+        fixture.advance_clock(100);
         fixture.open_all();
-        fetches += fixture.inbox.len();
+        fetch_count += fixture.inbox.len();
         fixture.deliver_messages();
     }
-    assert!(fetches < 300, "{fetches} questions");
+    assert!(fetch_count < 300, "{fetch_count} questions");
 }
 
 #[test]
 fn reconnects_if_source_names_no_node_for_missing_shard() {
     let mut fixture = Fixture::new(&[&[1], &[2]]);
-    fixture.holder_hints = Some(Vec::new());
+    fixture.reported_replica_nodes = Some(Vec::new());
     fixture.inbox.clear();
     fixture.inbox.push_back(rejection(ConnectionId::Main, shard(1), Vec::new()));
     fixture.inbox.push_back(ConnectionsInput::Received(
@@ -516,8 +519,8 @@ fn reconnects_if_source_names_no_node_for_missing_shard() {
     fixture.deliver_messages();
     fixture.push_frames();
     fixture.mark_durable(0);
-    fixture.advance(10_500);
-    assert_eq!(fixture.reconnects, 1, "as of old");
+    fixture.advance_clock(10_500);
+    assert_eq!(fixture.reconnect_count, 1, "as of old");
     assert!(fixture.dial_history.is_empty());
 }
 
@@ -529,7 +532,7 @@ fn follower_shard_keeps_no_connection_open() {
     fixture.deliver_messages();
     fixture.report_mirror(1, false);
     assert_eq!(fixture.connection_of(1), ConnectionId::Main);
-    fixture.advance(IDLE_TIMEOUT_MS + 200);
+    fixture.advance_clock(IDLE_TIMEOUT_MS + 200);
     assert_eq!(fixture.status().extra_connections, 0);
 }
 
@@ -554,7 +557,7 @@ fn shard_stays_faulted_after_moving_to_another_connection() {
     for _ in 0..60 {
         fixture.push_frames();
         fixture.mark_durable(0);
-        fixture.advance(100);
+        fixture.advance_clock(100);
     }
     assert_eq!((fixture.connection_of(1), fixture.status().faults.len()), (ConnectionId::Main, 1));
     assert!(
@@ -645,7 +648,7 @@ proptest! {
                 Op::Disconnect(node) => fixture.disconnect(ConnectionId::Extra(NodeId(node))),
                 Op::ConnectMain(node) => fixture.connect_main(node),
                 Op::Move(index, node) => {
-                    fixture.holders[index] = [node].into();
+                    fixture.replica_nodes[index] = [node].into();
                     let stale_connections: Vec<ConnectionId> = fixture
                         .sources
                         .iter_mut()
@@ -658,10 +661,10 @@ proptest! {
                 }
                 Op::Retire(node) => {
                     fixture.step(ConnectionsInput::Retire(NodeId(node)));
-                    // Retiring is not a failure, so the node may be dialled again immediately.
+                    // Closing a connection on purpose is not a failure, so the node may be dialled again immediately.
                     fixture.dial_history.retain(|(_, opened)| opened.0 != node);
                 }
-                Op::Advance(millis) => fixture.advance(millis),
+                Op::Advance(duration_ms) => fixture.advance_clock(duration_ms),
                 Op::ClockJumpBack => {
                     fixture.now_ms -= 600_000;
                     fixture.step(ConnectionsInput::Tick);

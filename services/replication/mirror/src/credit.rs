@@ -6,14 +6,14 @@ use meridian_types::Timestamp;
 /// Flow-control credit of one connection. Invariant: `allotted_bytes` = granted but unused + buffered +
 /// `ungranted_bytes`.
 #[derive(Debug)]
-pub(crate) struct Credit {
+pub(crate) struct FlowControlCredit {
     /// The connection's share of the link's credit budget. While above `target_bytes`, the share shrinks as bytes are
     /// released.
     allotted_bytes: u64,
     /// The share of the link's credit budget that the connection should have.
     target_bytes: u64,
-    /// Credit not yet granted, accumulated until it is worth a message. Negative if the bytes buffered from an earlier
-    /// connection exceed the allotment; released bytes then pay that off first.
+    /// Credit not yet granted to the source, accumulated until it is worth a message. Negative if frames buffered from
+    /// an earlier connection exceed `allotted_bytes`; released bytes then cancel that deficit first.
     ungranted_bytes: i64,
     /// Whether the source must be asked to return its unused credit.
     needs_withdrawal: bool,
@@ -21,7 +21,7 @@ pub(crate) struct Credit {
     pending_withdrawal: Option<(Timestamp, u64)>,
 }
 
-impl Credit {
+impl FlowControlCredit {
     /// Creates the credit of a connection that is allotted `bytes`.
     pub fn new(bytes: u64) -> Self {
         Self {
@@ -54,8 +54,8 @@ impl Credit {
             self.pending_withdrawal.map(|(requested_at, bytes)| (requested_at.min(now), bytes));
     }
 
-    /// Resets the granted credit when a connection opens or closes. `buffered_bytes` still count until they are
-    /// durable.
+    /// Resets the granted credit when a connection opens or closes. `buffered_bytes` continue to use credit until they
+    /// are durable.
     pub fn reset(&mut self, buffered_bytes: u64) {
         self.ungranted_bytes = to_signed(self.allotted_bytes) - to_signed(buffered_bytes);
         (self.needs_withdrawal, self.pending_withdrawal) = (false, None);
@@ -98,7 +98,7 @@ impl Credit {
     /// frames are stored.
     pub fn on_withdrawn(&mut self, bytes: u64) {
         if let Some((_, requested_bytes)) = self.pending_withdrawal.take() {
-            // The amount comes from a peer, so cap it at the request.
+            // The peer is not trusted, so release no more bytes than were requested.
             self.release(bytes.min(requested_bytes));
         }
     }
@@ -133,14 +133,14 @@ mod tests {
 
     #[test]
     fn allotment_shrinks_as_credit_becomes_free() {
-        let mut credit = Credit::new(100);
+        let mut credit = FlowControlCredit::new(100);
         assert_eq!(credit.take_grant(1), Some(100));
         credit.set_target(40);
         assert_eq!(credit.allotted_bytes(), 100, "the source has all of it");
         assert_eq!((credit.take_withdrawal(NOW), credit.take_withdrawal(NOW)), (Some(60), None), "once");
         credit.on_withdrawn(25);
         assert_eq!(credit.allotted_bytes(), 75);
-        // The source had used the credit that it did not return, and those frames are now stored.
+        // The source had already spent the rest of its credit on frames, which are now stored.
         credit.release(50);
         assert_eq!((credit.allotted_bytes(), credit.take_grant(1)), (40, Some(15)));
         assert_eq!(credit.take_withdrawal(NOW), None);
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn regrants_withdrawn_credit_if_target_rose_meanwhile() {
-        let mut credit = Credit::new(100);
+        let mut credit = FlowControlCredit::new(100);
         assert_eq!(credit.take_grant(1), Some(100));
         credit.set_target(40);
         assert_eq!(credit.take_withdrawal(NOW), Some(60));
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn reset_frees_all_but_buffered_bytes() {
-        let mut credit = Credit::new(100);
+        let mut credit = FlowControlCredit::new(100);
         assert_eq!(credit.take_grant(1), Some(100));
         credit.set_target(0);
         credit.reset(30);
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn ignores_unrequested_withdrawal() {
-        let mut credit = Credit::new(100);
+        let mut credit = FlowControlCredit::new(100);
         assert_eq!(credit.take_grant(1), Some(100));
         credit.on_withdrawn(50);
         assert_eq!(credit.take_grant(1), None);

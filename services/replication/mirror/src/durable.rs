@@ -13,7 +13,7 @@ pub struct DurableMark {
     pub seq: Seq,
     /// Totals of the frames that are durable in that region.
     pub totals: ShardTotals,
-    /// The mirroring region's incarnation and the mirror's leader epoch. A mark with an older pair is ignored.
+    /// The mirroring region's incarnation and the mirror's leader epoch. A report with an older pair is ignored.
     pub incarnation_and_epoch: (u32, LeaderEpoch),
 }
 
@@ -50,13 +50,13 @@ struct WaiterRegistry {
 #[derive(Default)]
 pub struct DurableMarks {
     marks: RwLock<BTreeMap<ShardId, BTreeMap<RegionName, DurableMark>>>,
-    /// Locked before `marks` is read, so that a new waiter cannot miss a concurrent report.
+    /// This lock is taken before `marks` is read, so that a new waiter cannot miss a concurrent report.
     waiters: Mutex<WaiterRegistry>,
 }
 
 impl DurableMarks {
-    /// Records a region's durable mark and returns whether it was new. A mark from an older mirror leader, or with a
-    /// lower seq from the same leader, is ignored.
+    /// Records how far a region has durably stored a shard, and returns whether the report was new. A report from an
+    /// older mirror leader, or with a lower seq from the same leader, is ignored.
     pub fn report(&self, shard: ShardId, region: &RegionName, mark: DurableMark) -> bool {
         let is_newer = {
             let mut marks_by_shard = self.marks.write();
@@ -100,12 +100,12 @@ impl DurableMarks {
             let mut marks: Vec<Seq> = self.for_shard(shard).into_iter().map(|(_, mark)| mark.seq).collect();
             marks.sort_unstable_by(|one, other| other.cmp(one));
             let Some(highest_seq) = marks.first() else { return };
-            let is_satisfied = |(seq, _): &(Seq, u64), waiting: &mut WaitEntry| {
+            let has_enough_regions = |(seq, _): &(Seq, u64), waiting: &mut WaitEntry| {
                 marks.get(waiting.required_regions.saturating_sub(1)).is_some_and(|mark| mark >= seq)
             };
             ready_waiters.extend(
                 waiting
-                    .extract_if(..=(*highest_seq, u64::MAX), is_satisfied)
+                    .extract_if(..=(*highest_seq, u64::MAX), has_enough_regions)
                     .map(|(_, waiting)| waiting.waiter),
             );
             if waiting.is_empty() {
@@ -126,10 +126,10 @@ impl DurableMarks {
     /// Returns the reports of all shards and regions.
     pub fn all_marks(&self) -> Vec<(ShardId, RegionName, DurableMark)> {
         let marks_by_shard = self.marks.read();
-        let shard_rows = |(shard, marks): (&ShardId, &BTreeMap<RegionName, DurableMark>)| {
+        let flatten_shard_marks = |(shard, marks): (&ShardId, &BTreeMap<RegionName, DurableMark>)| {
             marks.iter().map(|(region, mark)| (*shard, region.clone(), *mark)).collect::<Vec<_>>()
         };
-        marks_by_shard.iter().flat_map(shard_rows).collect()
+        marks_by_shard.iter().flat_map(flatten_shard_marks).collect()
     }
 
     /// Returns the regions that have durably stored frame `seq` of a shard.
@@ -185,7 +185,7 @@ mod tests {
             let mark = DurableMark { seq: Seq(seq), ..DurableMark::default() };
             marks_by_shard.report(shard, &RegionName::new(region).unwrap(), mark)
         };
-        let wait = |seq, required_regions| {
+        let add_waiter = |seq, required_regions| {
             let notifications = Arc::new(AtomicU32::new(0));
             marks_by_shard.notify_when_durable(
                 shard,
@@ -195,14 +195,19 @@ mod tests {
             );
             move || notifications.load(Ordering::Relaxed)
         };
-        let (one_region_calls, later_seq_calls, two_region_calls) = (wait(5, 1), wait(6, 1), wait(5, 2));
+        let (one_region_calls, later_seq_calls, two_region_calls) =
+            (add_waiter(5, 1), add_waiter(6, 1), add_waiter(5, 2));
         report("eu", 4);
         assert_eq!((one_region_calls(), later_seq_calls(), two_region_calls()), (0, 0, 0));
         report("eu", 5);
         assert_eq!((one_region_calls(), later_seq_calls(), two_region_calls()), (1, 0, 0));
         report("ap", 9);
         assert_eq!((one_region_calls(), later_seq_calls(), two_region_calls()), (1, 1, 1));
-        assert_eq!((wait(5, 2)(), wait(6, 2)(), wait(9, 1)()), (1, 0, 1), "at once, if they have it");
+        assert_eq!(
+            (add_waiter(5, 2)(), add_waiter(6, 2)(), add_waiter(9, 1)()),
+            (1, 0, 1),
+            "at once, if they have it"
+        );
         assert_eq!(marks_by_shard.waiters.lock().waiter_count, 1);
     }
 

@@ -12,8 +12,8 @@ use meridian_types::{Hlc, Seq, ShardId};
 use crate::frames::is_contiguous;
 use crate::protocol::{RejectReason, SourceMark};
 
-/// Bytes read and pushed at a time. Equal to the volume's read span, so that shards that are adjacent on disk advance
-/// together.
+/// Bytes read and pushed at a time. Equal to the storage layer's largest disk read, so that shards that are adjacent on
+/// disk advance together.
 const READ_CHUNK_BYTES: u64 = meridian_storage::VolumeReader::SPAN_BYTES_MAX;
 const MAX_FRAME_BYTES: u64 = (FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX) as u64;
 /// Maximum number of reads in flight, each of a different shard, so that one read can wait for the disk while another
@@ -21,7 +21,8 @@ const MAX_FRAME_BYTES: u64 = (FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX) as u
 const MAX_CONCURRENT_READS: usize = 2;
 /// A shard that lags by fewer frames than this counts as live (nearly caught up), and is read first.
 const LIVE_LAG_FRAMES: u64 = 256;
-/// Every nth read for lagging shards picks its shard round-robin instead of by oldest frame.
+/// One in this many reads for lagging shards picks its shard round-robin, instead of picking the shard with the oldest
+/// frame.
 const ROUND_ROBIN_EVERY_READS: u64 = 4;
 /// After this many consecutive reads of nearly caught-up shards, a lagging shard is read, so that it is not starved
 /// under load.
@@ -37,7 +38,7 @@ pub enum FeedInput {
         /// The first requested seq.
         from: Seq,
         /// The last requested seq, or `None` to follow the shard indefinitely.
-        through: Option<Seq>,
+        through_seq: Option<Seq>,
         /// The mirror's chain hash of the frame before `from`.
         prev_chain_hash: ChainHash,
         /// The source's position in the shard, or `None` if it does not hold the shard.
@@ -58,7 +59,7 @@ pub enum FeedInput {
         shard: ShardId,
         fetch_id: u64,
         /// The chain hash, or `None` if the source lacks the frame.
-        chain: Result<Option<ChainHash>, String>,
+        chain_hash: Result<Option<ChainHash>, String>,
     },
     /// The contiguous frames from a [`FeedEffect::Read`]. An error describes the corruption.
     Read {
@@ -115,8 +116,8 @@ struct ActiveFetch {
     last_requested_seq: Option<Seq>,
     /// The mirror's chain hash, set only until it has been verified.
     prev_chain_hash: Option<ChainHash>,
-    mark: SourceMark,
-    /// The seq of the last mark sent to the mirror.
+    source_mark: SourceMark,
+    /// The source position last reported to the mirror.
     sent_mark_seq: Seq,
     /// The HLC of the last pushed frame.
     last_pushed_hlc: Hlc,
@@ -125,7 +126,7 @@ struct ActiveFetch {
 impl ActiveFetch {
     /// The last frame that may be pushed now.
     fn last_pushable_seq(&self) -> Seq {
-        self.last_requested_seq.map_or(self.mark.seq, |through| through.min(self.mark.seq))
+        self.last_requested_seq.map_or(self.source_mark.seq, |through| through.min(self.source_mark.seq))
     }
 }
 
@@ -135,21 +136,21 @@ pub struct Feed {
     chunk_bytes: u64,
     max_frame_bytes: u64,
     fetches: BTreeMap<ShardId, ActiveFetch>,
-    /// Remaining flow-control credit, negative after a frame larger than the remainder. The overdraft is tracked
-    /// because the mirror refunds the whole frame, which would otherwise permanently raise the bytes in flight.
+    /// Remaining flow-control credit. It goes negative when a frame exceeds it. The deficit must be kept, because the
+    /// mirror refunds the whole frame, and the bytes in flight would otherwise grow permanently.
     credit_bytes: i64,
     last_fetch_id: u64,
     /// Requested bytes of each read in flight, by fetch ID. A shard has one read at a time, so that its frames are sent
     /// in order.
     reads_in_flight: BTreeMap<u64, u64>,
-    /// Bytes of credit that the mirror wants back. The reply waits for the reads in flight, because they rely on that
-    /// credit. No new read starts meanwhile.
+    /// Bytes of credit that the mirror has asked the source to return. The reply waits for the reads in flight, which
+    /// rely on that credit, and no new read starts meanwhile.
     pending_withdrawal: Option<u64>,
     /// The round-robin position among catch-up shards (index 0) and live shards (index 1).
     round_robin_positions: [Option<ShardId>; 2],
     consecutive_live_reads: u32,
     /// Counts the reads of shards that are catching up.
-    catch_up_reads: u64,
+    catch_up_read_count: u64,
 }
 
 impl Default for Feed {
@@ -171,7 +172,7 @@ impl Feed {
             pending_withdrawal: None,
             round_robin_positions: [None; 2],
             consecutive_live_reads: 0,
-            catch_up_reads: 1,
+            catch_up_read_count: 1,
         }
     }
 
@@ -189,8 +190,8 @@ impl Feed {
     /// Handles one input and appends the resulting effects to `effects`.
     pub fn step(&mut self, input: FeedInput, effects: &mut Vec<FeedEffect>) {
         match input {
-            FeedInput::Fetch { shard, from, through, prev_chain_hash, mark } => {
-                self.on_fetch(shard, (from, through), prev_chain_hash, mark, effects);
+            FeedInput::Fetch { shard, from, through_seq, prev_chain_hash, mark } => {
+                self.on_fetch(shard, (from, through_seq), prev_chain_hash, mark, effects);
             }
             FeedInput::Stop(shard) => {
                 self.fetches.remove(&shard);
@@ -199,7 +200,7 @@ impl Feed {
                 // Reject the fetch. Otherwise the reported position would freeze, and the mirror would look caught up
                 // and never fail over.
                 if let Some(fetch) = self.fetches.remove(&shard) {
-                    let (reason, last_seq) = (RejectReason::UnknownShard, fetch.mark.seq);
+                    let (reason, last_seq) = (RejectReason::UnknownShard, fetch.source_mark.seq);
                     let message = "the shard's replica was moved off this node".into();
                     effects.push(FeedEffect::Reject { shard, reason, last_seq, message });
                 }
@@ -214,26 +215,28 @@ impl Feed {
             }
             FeedInput::Advanced(shard, mark) => {
                 if let Some(fetch) = self.fetches.get_mut(&shard)
-                    && mark.seq >= fetch.mark.seq
+                    && mark.seq >= fetch.source_mark.seq
                 {
-                    fetch.mark = mark;
+                    fetch.source_mark = mark;
                 }
             }
-            FeedInput::LookedUp { shard, fetch_id, chain } => self.on_lookup(shard, fetch_id, chain, effects),
+            FeedInput::LookedUp { shard, fetch_id, chain_hash } => {
+                self.on_lookup(shard, fetch_id, chain_hash, effects)
+            }
             FeedInput::Read { shard, fetch_id, frames } => {
                 self.reads_in_flight.remove(&fetch_id);
                 self.on_read(shard, fetch_id, frames, effects);
                 self.answer_withdrawal(effects);
             }
             FeedInput::SendMarks { include_unchanged } => {
-                // Skip fetches whose chain hash is unverified, because sending a mark tells the mirror that the hash
-                // matches.
+                // Skip fetches whose chain hash is unverified, because the mirror takes a position report as
+                // confirmation that the hashes match.
                 let verified_fetches =
                     self.fetches.iter_mut().filter(|(_, fetch)| fetch.prev_chain_hash.is_none());
                 for (&shard, fetch) in verified_fetches {
-                    if include_unchanged || fetch.sent_mark_seq != fetch.mark.seq {
-                        fetch.sent_mark_seq = fetch.mark.seq;
-                        effects.push(FeedEffect::Mark(shard, fetch.mark));
+                    if include_unchanged || fetch.sent_mark_seq != fetch.source_mark.seq {
+                        fetch.sent_mark_seq = fetch.source_mark.seq;
+                        effects.push(FeedEffect::Mark(shard, fetch.source_mark));
                     }
                 }
             }
@@ -258,30 +261,37 @@ impl Feed {
         shard: ShardId,
         (from, last_requested_seq): (Seq, Option<Seq>),
         chain_before: ChainHash,
-        mark: Option<SourceMark>,
+        source_mark: Option<SourceMark>,
         effects: &mut Vec<FeedEffect>,
     ) {
         self.fetches.remove(&shard);
         let mut reject = |reason, last_seq, message: String| {
             effects.push(FeedEffect::Reject { shard, reason, last_seq, message });
         };
-        let Some(mark) = mark else {
-            return reject(RejectReason::UnknownShard, Seq::ZERO, "the source node does not store the requested shard".into());
+        let Some(source_mark) = source_mark else {
+            return reject(
+                RejectReason::UnknownShard,
+                Seq::ZERO,
+                "the source node does not store the requested shard".into(),
+            );
         };
-        let mirror_end = from.prev();
-        if mirror_end > mark.seq {
+        let mirror_end_seq = from.prev();
+        if mirror_end_seq > source_mark.seq {
             // Only the origin's leader knows that no node can have more frames. Any other source is merely behind.
-            let (reason, problem) = if mark.is_origin_leader {
-                (RejectReason::OriginShorter, "the origin region has lost committed data that its mirror still has")
+            let (reason, problem) = if source_mark.is_origin_leader {
+                (
+                    RejectReason::OriginShorter,
+                    "the origin region has lost committed data that its mirror still has",
+                )
             } else {
                 (RejectReason::Behind, "the source node is behind the mirror")
             };
             return reject(
                 reason,
-                mark.seq,
+                source_mark.seq,
                 format!(
-                    "{problem}: the source is at frame {}, and the mirror at frame {mirror_end}",
-                    mark.seq
+                    "{problem}: the source is at frame {}, and the mirror at frame {mirror_end_seq}",
+                    source_mark.seq
                 ),
             );
         }
@@ -294,12 +304,12 @@ impl Feed {
                 next_seq: from,
                 last_requested_seq,
                 prev_chain_hash: Some(chain_before),
-                mark,
-                sent_mark_seq: mark.seq,
+                source_mark,
+                sent_mark_seq: source_mark.seq,
                 last_pushed_hlc: Hlc(0),
             },
         );
-        effects.push(FeedEffect::LookUp { shard, fetch_id, seq: mirror_end });
+        effects.push(FeedEffect::LookUp { shard, fetch_id, seq: mirror_end_seq });
     }
 
     fn on_lookup(
@@ -313,19 +323,24 @@ impl Feed {
             return;
         };
         let Some(expected_hash) = fetch.prev_chain_hash else { return };
-        let (mirror_end, last_seq) = (fetch.next_seq.prev(), fetch.mark.seq);
+        let (mirror_end_seq, last_seq) = (fetch.next_seq.prev(), fetch.source_mark.seq);
         let rejection = match chain {
             Ok(Some(chain)) if chain == expected_hash => {
                 fetch.prev_chain_hash = None;
-                effects.push(FeedEffect::Mark(shard, fetch.mark));
+                effects.push(FeedEffect::Mark(shard, fetch.source_mark));
                 return;
             }
             Ok(Some(_)) => (
                 RejectReason::ChainDiffers,
-                format!("the mirror and its source have different data at or before frame {mirror_end}"),
+                format!("the mirror and its source have different data at or before frame {mirror_end_seq}"),
             ),
-            Ok(None) => (RejectReason::Behind, format!("the source node cannot verify the mirror's data: the source does not have frame \
-             {mirror_end}, the last frame in the mirror's log")),
+            Ok(None) => (
+                RejectReason::Behind,
+                format!(
+                    "the source node cannot verify the mirror's data: the source does not have frame \
+             {mirror_end_seq}, the last frame in the mirror's log"
+                ),
+            ),
             Err(damage) => (RejectReason::Damaged, damage),
         };
         self.fetches.remove(&shard);
@@ -342,26 +357,29 @@ impl Feed {
         let Some(fetch) = self.fetches.get_mut(&shard).filter(|fetch| fetch.fetch_id == fetch_id) else {
             return;
         };
-        let (expected_seq, mark, last_pushable_seq) = (fetch.next_seq, fetch.mark, fetch.last_pushable_seq());
-        let contiguous = |frames: &[Frame]| is_contiguous(frames, shard, expected_seq);
+        let (expected_seq, mark, last_pushable_seq) =
+            (fetch.next_seq, fetch.source_mark, fetch.last_pushable_seq());
+        let are_contiguous = |frames: &[Frame]| is_contiguous(frames, shard, expected_seq);
         // Drop frames beyond the source's known position. They are read again once that position advances.
         let frames = frames.map(|mut frames| {
             frames.retain(|frame| frame.header.last_seq() <= last_pushable_seq);
             frames
         });
         match frames {
-            Ok(frames) if !frames.is_empty() && contiguous(&frames) => {
+            Ok(frames) if !frames.is_empty() && are_contiguous(&frames) => {
                 fetch.next_seq = frames.last().map_or(expected_seq, |last| last.header.last_seq().next());
                 fetch.last_pushed_hlc = frames.last().map_or(fetch.last_pushed_hlc, |frame| frame.header.hlc);
-                let bytes: usize = frames.iter().map(Frame::encoded_len).sum();
+                let pushed_bytes: usize = frames.iter().map(Frame::encoded_len).sum();
                 // The last push may overdraw, because one frame can exceed the remaining credit.
                 self.credit_bytes =
-                    self.credit_bytes.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
+                    self.credit_bytes.saturating_sub(i64::try_from(pushed_bytes).unwrap_or(i64::MAX));
                 effects.push(FeedEffect::Push { shard, frames });
             }
             Ok(_) => {
                 self.fetches.remove(&shard);
-                let message = format!("the shard's index is corrupt: its entry for frame {expected_seq} points to different data");
+                let message = format!(
+                    "the shard's index is corrupt: its entry for frame {expected_seq} points to different data"
+                );
                 effects.push(FeedEffect::Reject {
                     shard,
                     reason: RejectReason::Damaged,
@@ -384,31 +402,32 @@ impl Feed {
     /// Picks the next shard to read among the live (nearly caught-up) or the lagging shards, and returns whether it was
     /// picked round-robin. Live shards always go round-robin. Lagging shards go oldest first, but periodically
     /// round-robin, because one may be far older than the rest or have a wrong clock.
-    fn next_shard(&self, live: bool) -> Option<(ShardId, bool)> {
-        let last_shard = self.round_robin_positions[usize::from(live)];
+    fn next_shard(&self, want_live_shard: bool) -> Option<(ShardId, bool)> {
+        let last_shard = self.round_robin_positions[usize::from(want_live_shard)];
         let is_ready = |fetch: &ActiveFetch| {
             fetch.prev_chain_hash.is_none()
                 && fetch.next_seq <= fetch.last_pushable_seq()
                 && !self.reads_in_flight.contains_key(&fetch.fetch_id)
         };
-        let is_live = |fetch: &ActiveFetch| fetch.mark.seq.0 - fetch.next_seq.0 < LIVE_LAG_FRAMES;
+        let is_live = |fetch: &ActiveFetch| fetch.source_mark.seq.0 - fetch.next_seq.0 < LIVE_LAG_FRAMES;
         let later_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) > last_shard);
         let earlier_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) <= last_shard);
         let mut candidates = later_fetches
             .chain(earlier_fetches)
-            .filter(|(_, fetch)| is_ready(fetch) && is_live(fetch) == live);
-        let round_robin = live || self.catch_up_reads.is_multiple_of(ROUND_ROBIN_EVERY_READS);
-        let next = if round_robin {
+            .filter(|(_, fetch)| is_ready(fetch) && is_live(fetch) == want_live_shard);
+        let is_round_robin =
+            want_live_shard || self.catch_up_read_count.is_multiple_of(ROUND_ROBIN_EVERY_READS);
+        let chosen_fetch = if is_round_robin {
             candidates.next()
         } else {
             candidates.min_by_key(|(_, fetch)| fetch.last_pushed_hlc)
         };
-        next.map(|(shard, _)| (*shard, round_robin))
+        chosen_fetch.map(|(shard, _)| (*shard, is_round_robin))
     }
 
     /// Returns the byte limit for one more read, if one may start. Credit is reserved for the worst case of each read
     /// in flight, so that all reads together exceed the credit by at most one frame.
-    fn read_budget(&self) -> Option<u64> {
+    fn next_read_limit_bytes(&self) -> Option<u64> {
         if self.reads_in_flight.len() >= MAX_CONCURRENT_READS || self.pending_withdrawal.is_some() {
             return None;
         }
@@ -422,7 +441,7 @@ impl Feed {
 
     /// Starts the next reads. Nearly caught-up shards have priority but cannot starve the lagging ones.
     fn start_reads(&mut self, effects: &mut Vec<FeedEffect>) {
-        while let Some(max_bytes) = self.read_budget() {
+        while let Some(max_bytes) = self.next_read_limit_bytes() {
             let live_first = self.consecutive_live_reads < MAX_CONSECUTIVE_LIVE_READS;
             let chosen_shard = [live_first, !live_first]
                 .into_iter()
@@ -434,7 +453,7 @@ impl Feed {
             if round_robin {
                 self.round_robin_positions[usize::from(live)] = Some(shard);
             }
-            self.catch_up_reads += u64::from(!live);
+            self.catch_up_read_count += u64::from(!live);
             self.consecutive_live_reads =
                 if live { self.consecutive_live_reads.saturating_add(1) } else { 0 };
             effects.push(FeedEffect::Read { shard, fetch_id, from, max_bytes });

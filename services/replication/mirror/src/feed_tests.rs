@@ -42,19 +42,21 @@ impl Fixture {
                 FeedEffect::LookUp { shard, fetch_id, seq } => {
                     let log = &self.logs[shard];
                     let chain = (seq.0 <= log.len() as u64).then(|| chain_hash_at(log, seq.0));
-                    FeedInput::LookedUp { shard: *shard, fetch_id: *fetch_id, chain: Ok(chain) }
+                    FeedInput::LookedUp { shard: *shard, fetch_id: *fetch_id, chain_hash: Ok(chain) }
                 }
                 FeedEffect::Read { shard, fetch_id, from: from_seq, max_bytes } => {
-                    let mut bytes = 0;
-                    let read = self.logs[shard].iter().skip(from_seq.0 as usize - 1).take_while(|frame| {
-                        let fits = bytes == 0 || bytes + frame.encoded_len() as u64 <= *max_bytes;
-                        bytes += frame.encoded_len() as u64;
-                        fits
-                    });
+                    let mut total_read_bytes = 0;
+                    let read_frames =
+                        self.logs[shard].iter().skip(from_seq.0 as usize - 1).take_while(|frame| {
+                            let fits_in_limit = total_read_bytes == 0
+                                || total_read_bytes + frame.encoded_len() as u64 <= *max_bytes;
+                            total_read_bytes += frame.encoded_len() as u64;
+                            fits_in_limit
+                        });
                     FeedInput::Read {
                         shard: *shard,
                         fetch_id: *fetch_id,
-                        frames: Ok(read.cloned().collect()),
+                        frames: Ok(read_frames.cloned().collect()),
                     }
                 }
                 _ => {
@@ -80,7 +82,7 @@ impl Fixture {
         self.step(FeedInput::Fetch {
             shard,
             from: Seq(from_seq),
-            through: None,
+            through_seq: None,
             prev_chain_hash,
             mark: Some(mark),
         })
@@ -119,7 +121,7 @@ fn pushes_committed_frames_from_mirror_end() {
     // Frames 8 and 9 are in the log, and not committed.
     let feed_effects = fixture.fetch(shard_a, 4, source_mark(7));
     assert!(
-        matches!(feed_effects[0], FeedEffect::Mark(shard_id, sent) if shard_id == shard_a && sent == source_mark(7)),
+        matches!(feed_effects[0], FeedEffect::Mark(shard_id, sent_marks) if shard_id == shard_a && sent_marks == source_mark(7)),
         "the mark comes first"
     );
     assert_eq!(
@@ -133,7 +135,7 @@ fn pushes_committed_frames_from_mirror_end() {
 }
 
 #[test]
-fn does_not_push_frames_beyond_mark() {
+fn does_not_push_frames_beyond_committed_position() {
     let shard_a = shard(0);
     let frames = build_log(shard_a, 1, 9, 50);
     let mut fixture = Fixture::new([(shard_a, frames.clone())]);
@@ -155,7 +157,7 @@ fn rejects_fetch_with_diverged_chain() {
     let fetch = FeedInput::Fetch {
         shard: shard_a,
         from: Seq(4),
-        through: None,
+        through_seq: None,
         prev_chain_hash: diverged_chain,
         mark: Some(source_mark(5)),
     };
@@ -186,7 +188,7 @@ fn rejects_mirror_ahead_of_source_with_matching_reason() {
     let fetch = FeedInput::Fetch {
         shard: shard(9),
         from: Seq(1),
-        through: None,
+        through_seq: None,
         prev_chain_hash: ChainHash::GENESIS,
         mark: None,
     };
@@ -262,7 +264,7 @@ fn carries_over_credit_overdraft() {
     let frame_bytes = frames[0].encoded_len() as u64;
     let mut fixture = Fixture::new([(shard_a, frames.clone())]);
     fixture.fetch(shard_a, 1, source_mark(40));
-    // One frame is pushed although the credit is smaller, or it could never be sent.
+    // The feed pushes one frame although it exceeds the credit, because such a frame could otherwise never be sent.
     let feed_effects = fixture.step(FeedInput::Credit(100));
     assert_eq!(pushed_frames(&feed_effects), frames[..1]);
     // The mirror refunds credit for every byte it receives. If the feed forgot its overdraft, the bytes in flight
@@ -281,13 +283,13 @@ fn carries_over_credit_overdraft() {
 }
 
 #[test]
-fn prioritises_live_shards_without_starving_others() {
+fn prioritises_nearly_caught_up_shards_without_starving_others() {
     let (lagging_shard, second_lagging_shard, live_shard) = (shard(0), shard(1), shard(2));
     let frame_count = 2000;
-    let long_log = |s| (s, build_log(s, 1, frame_count, 1000));
+    let build_long_log = |s| (s, build_log(s, 1, frame_count, 1000));
     let mut fixture = Fixture::new([
-        long_log(lagging_shard),
-        long_log(second_lagging_shard),
+        build_long_log(lagging_shard),
+        build_long_log(second_lagging_shard),
         (live_shard, build_log(live_shard, 1, 3000, 10)),
     ]);
     fixture.fetch(lagging_shard, 1, source_mark(frame_count));
@@ -313,14 +315,14 @@ fn prioritises_live_shards_without_starving_others() {
         let frames = log[from_seq.0 as usize - 1..from_seq.0 as usize].to_vec();
         fixture.step(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
     }
-    let count_for = |s| reads.iter().filter(|read| **read == s).count();
+    let count_reads_of = |s| reads.iter().filter(|read| **read == s).count();
     assert_eq!(reads[0], live_shard);
-    assert!(count_for(live_shard) > 40, "{}", count_for(live_shard));
+    assert!(count_reads_of(live_shard) > 40, "{}", count_reads_of(live_shard));
     assert!(
-        count_for(lagging_shard) >= 3 && count_for(second_lagging_shard) >= 3,
+        count_reads_of(lagging_shard) >= 3 && count_reads_of(second_lagging_shard) >= 3,
         "{} and {}",
-        count_for(lagging_shard),
-        count_for(second_lagging_shard)
+        count_reads_of(lagging_shard),
+        count_reads_of(second_lagging_shard)
     );
 }
 
@@ -393,31 +395,31 @@ fn reads_two_shards_concurrently_if_credit_allows() {
 fn prioritises_oldest_backlog_without_starving_others() {
     let (old, new, newer) = (shard(0), shard(1), shard(2));
     let frame_count = 2000;
-    let later_log = |shard: ShardId| {
+    let build_newer_log = |shard: ShardId| {
         let mut previous_chain_hash = ChainHash::GENESIS;
         let restamp = |frame: Frame| {
-            let fields = FrameHeader { hlc: Hlc(frame.header.hlc.0 + (1 << 50)), ..frame.header };
-            let frame = Frame::build(fields, previous_chain_hash, frame.payload);
+            let restamped_header = FrameHeader { hlc: Hlc(frame.header.hlc.0 + (1 << 50)), ..frame.header };
+            let frame = Frame::build(restamped_header, previous_chain_hash, frame.payload);
             previous_chain_hash = frame.header.chain_hash;
             frame
         };
         (shard, build_log(shard, 1, frame_count, 100).into_iter().map(restamp).collect::<Vec<_>>())
     };
-    let logs = [(old, build_log(old, 1, frame_count, 100)), later_log(new), later_log(newer)];
+    let logs = [(old, build_log(old, 1, frame_count, 100)), build_newer_log(new), build_newer_log(newer)];
     let frame_bytes = total_bytes(&logs[0].1[..1]);
     let mut fixture = Fixture::with_feed(Feed::with_limits(10 * frame_bytes, u64::MAX), logs.clone());
     for (shard, _) in &logs {
         fixture.fetch(*shard, 1, source_mark(frame_count));
     }
     let feed_effects = fixture.step(FeedInput::Credit(1000 * frame_bytes));
-    let count_for =
+    let count_reads_of =
         |shard| pushed_frames(&feed_effects).iter().filter(|frame| frame.header.shard_id() == shard).count();
-    let (old, new, newer) = (count_for(old), count_for(new), count_for(newer));
+    let (old, new, newer) = (count_reads_of(old), count_reads_of(new), count_reads_of(newer));
     assert!(old > 2 * new && new >= 70 && newer >= 70, "{old}, {new} and {newer}");
 }
 
 #[test]
-fn sends_marks_on_change_and_on_heartbeat() {
+fn reports_position_on_change_and_on_heartbeat() {
     let (shard_a, shard_b) = (shard(0), shard(1));
     let mut fixture =
         Fixture::new([(shard_a, build_log(shard_a, 1, 9, 10)), (shard_b, build_log(shard_b, 1, 9, 10))]);
@@ -430,7 +432,7 @@ fn sends_marks_on_change_and_on_heartbeat() {
     fixture.step(FeedInput::Advanced(shard_b, source_mark(6)));
     let feed_effects = fixture.step(FeedInput::SendMarks { include_unchanged: false });
     assert!(
-        matches!(feed_effects[..], [FeedEffect::Mark(shard_id, sent)] if shard_id == shard_b && sent.seq == Seq(6))
+        matches!(feed_effects[..], [FeedEffect::Mark(shard_id, sent_marks)] if shard_id == shard_b && sent_marks.seq == Seq(6))
     );
     assert!(fixture.step(FeedInput::SendMarks { include_unchanged: false }).is_empty());
     assert_eq!(fixture.step(FeedInput::SendMarks { include_unchanged: true }).len(), 2);
@@ -457,9 +459,9 @@ fn rejects_active_fetch_when_replica_is_removed() {
     assert_eq!(fixture.feed.fetched_shards().collect::<Vec<_>>(), [shard_b], "the other is still fed");
     fixture.deferred_effects.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
     assert!(fixture.run_deferred().is_empty(), "what was read meanwhile goes nowhere");
-    let sent = fixture.step(FeedInput::SendMarks { include_unchanged: true });
+    let sent_marks = fixture.step(FeedInput::SendMarks { include_unchanged: true });
     assert!(
-        matches!(sent[..], [FeedEffect::Mark(sent, _)] if sent == shard_b),
+        matches!(sent_marks[..], [FeedEffect::Mark(sent_marks, _)] if sent_marks == shard_b),
         "the other shard's mark is no longer sent"
     );
     assert_eq!(pushed_frames(&fixture.step(FeedInput::Advanced(shard_b, source_mark(9)))).len(), 4);
@@ -478,7 +480,7 @@ fn returns_unused_credit_after_reads_finish() {
         _ => None,
     };
     assert_eq!(withdrawn_bytes(&fixture.step(FeedInput::Withdraw(frame_bytes))), Some(frame_bytes));
-    // A read keeps the credit it started with (here two frames' worth), so that credit cannot be withdrawn.
+    // A read in flight reserves its credit (here two frames' worth), so the mirror cannot withdraw those bytes.
     fixture.defer_effects = true;
     fixture.step(FeedInput::Advanced(shard_a, source_mark(9)));
     assert!(fixture.step(FeedInput::Withdraw(9 * frame_bytes)).is_empty());

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use meridian_types::{Seq, Timestamp};
 
-/// Beyond this many observations, two are merged, so older ages are less precise.
+/// Maximum number of recorded observations of the log's end. Beyond it two are merged, which makes the ages of old
+/// frames less precise.
 const MAX_OBSERVATIONS: usize = 64;
 /// The clock skew between regions beyond which a frame's timestamp is not trusted.
 const MAX_CLOCK_SKEW_MS: u64 = 1_000;
@@ -34,10 +35,10 @@ struct Observation {
 
 impl FrameAges {
     /// Records that the log ends at `end`. `now` must come from a monotonic clock.
-    pub fn observe(&mut self, end: Seq, now: Timestamp) {
-        if self.observations.back().map_or(Seq::ZERO, |observation| observation.last_seq) < end {
+    pub fn observe(&mut self, end_seq: Seq, now: Timestamp) {
+        if self.observations.back().map_or(Seq::ZERO, |observation| observation.last_seq) < end_seq {
             self.observations.push_back(Observation {
-                last_seq: end,
+                last_seq: end_seq,
                 last_absent_at: self.last_observed_at,
                 observed_at: now,
             });

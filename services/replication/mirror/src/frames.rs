@@ -25,11 +25,11 @@ pub fn join_frames(frames: &[Frame]) -> Bytes {
     out.freeze()
 }
 
-/// Splits what [`join_frames`] joined, checking every CRC. Payloads are slices of `bytes`.
+/// Splits the output of [`join_frames`] into frames, checking every CRC. The payloads are slices of `bytes`.
 ///
 /// # Errors
-/// [`FramesError`].
-pub fn split_frames(mut bytes: Bytes, announced: u32) -> Result<Vec<Frame>, FramesError> {
+/// [`FramesError`] if a frame is invalid or the number of frames is wrong.
+pub fn split_frames(mut bytes: Bytes, announced_count: u32) -> Result<Vec<Frame>, FramesError> {
     let mut frames = Vec::new();
     while !bytes.is_empty() {
         let frame_bytes = FrameHeader::decode(&bytes)?.frame_len();
@@ -40,20 +40,20 @@ pub fn split_frames(mut bytes: Bytes, announced: u32) -> Result<Vec<Frame>, Fram
         }
         frames.push(Frame::parse(bytes.split_to(frame_bytes))?);
     }
-    if frames.len() != announced as usize {
-        return Err(FramesError::Count { received: frames.len(), announced });
+    if frames.len() != announced_count as usize {
+        return Err(FramesError::Count { received: frames.len(), announced: announced_count });
     }
     Ok(frames)
 }
 
-/// Whether `frames` all belong to `shard` and are consecutive from `first_seq`. A checkpoint may start earlier, because
-/// the mirror skips the frames it already has.
+/// Whether `frames` all belong to `shard` and are consecutive from `first_seq`. A checkpoint, which stands in for a
+/// range of deleted frames, may start earlier, because the mirror skips the frames it already has.
 pub fn is_contiguous(frames: &[Frame], shard: ShardId, first_seq: Seq) -> bool {
     let mut expected_seq = first_seq;
     frames.iter().all(|Frame { header, .. }| {
-        let is_next =
+        let is_next_frame =
             header.seq == expected_seq || header.seq < expected_seq && expected_seq <= header.last_seq();
         expected_seq = header.last_seq().next();
-        is_next && header.shard_id() == shard
+        is_next_frame && header.shard_id() == shard
     })
 }

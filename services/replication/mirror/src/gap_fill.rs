@@ -1,8 +1,8 @@
-//! Passes frames from a link to a mirrored shard, and first tries to fetch from other nodes any frames that the source
-//! has dropped.
+//! Passes frames from a link to a mirrored shard. If the source has deleted frames and sends a checkpoint in their
+//! place, first tries to fetch them from other nodes.
 //!
-//! A shard gets its own task during that time, so that the link's other shards do not wait. A frame never overtakes an
-//! earlier checkpoint.
+//! The shard gets its own task for that search, so that the link's other shards do not wait. A frame is never appended
+//! before an earlier checkpoint.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,14 +36,15 @@ const MISSING_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Decides how this region treats frames that the source dropped before they were mirrored here.
 pub trait DroppedFramesHandler: Send + Sync + 'static {
-    /// Whether any events in `run` are worth requesting from other nodes.
-    fn are_frames_needed(&self, shard: ShardId, run: DroppedRun) -> BoxFuture<'_, bool>;
+    /// Whether any events in this range of deleted frames are worth requesting from other nodes.
+    fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedRun) -> BoxFuture<'_, bool>;
 
-    /// Reports that the mirror continues without `run`. `unreachable_regions` could not be queried for it.
+    /// Reports that the mirror has skipped a range of deleted frames. `unreachable_regions` could not be asked for
+    /// them.
     fn report_skipped(
         &self,
         shard: ShardId,
-        run: DroppedRun,
+        dropped_run: DroppedRun,
         unreachable_regions: Vec<RegionName>,
     ) -> BoxFuture<'_, ()>;
 }
@@ -103,7 +104,7 @@ impl GapFillWorkers {
         else {
             self.workers
                 .retain(|_, worker| is_busy(worker) || worker.last_used_at.elapsed() < MISSING_CACHE_TTL);
-            return mirror.mirror(epoch, frames).await;
+            return mirror.append_mirrored(epoch, frames).await;
         };
         let worker = self
             .workers
@@ -172,7 +173,7 @@ impl GapFiller {
                 continue;
             }
             let previous_seq = frame.header.seq.prev();
-            let is_filled = mirror.mirror(epoch, std::mem::take(&mut consecutive_frames)).await
+            let is_filled = mirror.append_mirrored(epoch, std::mem::take(&mut consecutive_frames)).await
                 && wait_for_frame(&mut mirror.watch_progress(), epoch, previous_seq).await
                 && self.fill_gap(mirror, epoch, frame, cache).await.is_some();
             if !is_filled {
@@ -180,12 +181,12 @@ impl GapFiller {
             }
         }
         if !consecutive_frames.is_empty() {
-            mirror.mirror(epoch, consecutive_frames).await;
+            mirror.append_mirrored(epoch, consecutive_frames).await;
         }
     }
 
-    /// Advances the mirror past the range of `checkpoint`, with as many of its frames as any node has. Returns `None`
-    /// if the leadership has ended.
+    /// Appends as many of the deleted frames that `checkpoint` replaces as any node still has, and skips the others.
+    /// Returns `None` if this node no longer leads the mirror.
     async fn fill_gap(
         &self,
         mirror: &ShardHandle,
@@ -195,8 +196,8 @@ impl GapFiller {
     ) -> Option<()> {
         let shard = mirror.id;
         let Ok(dropped_run) = DroppedRun::from_checkpoint(&checkpoint) else {
-            // The shard reports the invalid checkpoint itself.
-            mirror.mirror(epoch, vec![checkpoint]).await;
+            // Pass the invalid checkpoint on, because the shard reports the error itself.
+            mirror.append_mirrored(epoch, vec![checkpoint]).await;
             return None;
         };
         let sources = if self.dropped_handler.are_frames_needed(shard, dropped_run).await {
@@ -212,7 +213,8 @@ impl GapFiller {
                 .filter(|leader_epoch| *leader_epoch == epoch && progress.fault.is_none())?;
             match search.next_step(progress.appended.next()) {
                 None => {
-                    // Cache only on success: a response may be cut short when the leadership ends.
+                    // Cache what nodes lack only after a completed search, because losing leadership may cut a
+                    // response short.
                     cache.missing_frames = search.into_missing();
                     return Some(());
                 }
@@ -232,7 +234,7 @@ impl GapFiller {
                     let (last_seq, dropped_run) =
                         (checkpoint.header.last_seq(), DroppedRun::from_checkpoint(&checkpoint).ok()?);
                     self.dropped_handler.report_skipped(shard, dropped_run, unreachable_regions).await;
-                    let is_appended = mirror.mirror(epoch, vec![checkpoint]).await
+                    let is_appended = mirror.append_mirrored(epoch, vec![checkpoint]).await
                         && wait_for_frame(&mut mirror.watch_progress(), epoch, last_seq).await;
                     is_appended.then_some(())?;
                 }
@@ -263,12 +265,12 @@ impl GapFiller {
     fn open(&self, source: &Source) -> DialFuture {
         let dial =
             open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
-        let with_credit = async move {
+        let dial_and_grant_credit = async move {
             let session = dial.await?;
             session.send(Out::Credit(v1::LinkCredit { bytes: CREDIT_BYTES }));
             Ok(session)
         };
-        with_credit.boxed()
+        dial_and_grant_credit.boxed()
     }
 }
 
@@ -289,20 +291,20 @@ async fn fetch_missing(
     }));
     let (mut next_seq, mut end_seq) = (first_seq, last_seq);
     let outcome = loop {
-        let outcome_or =
+        let delivered_or =
             |fallback: QueryOutcome| if next_seq > first_seq { QueryOutcome::Delivered } else { fallback };
         if next_seq > end_seq {
-            break outcome_or(QueryOutcome::NotFound);
+            break delivered_or(QueryOutcome::NotFound);
         }
         let message = tokio::time::timeout(RESPONSE_TIMEOUT, session.responses.message()).await;
         let Ok(Ok(Some(v1::LinkResponse { response: Some(response) }))) = message else {
-            return outcome_or(QueryOutcome::Unreachable);
+            return delivered_or(QueryOutcome::Unreachable);
         };
         match response {
             In::Frames(message) => {
-                let bytes = message.frames.len() as u64;
+                let received_bytes = message.frames.len() as u64;
                 let Ok(mut frames) = split_frames(message.frames, message.count) else {
-                    return outcome_or(QueryOutcome::Unreachable);
+                    return delivered_or(QueryOutcome::Unreachable);
                 };
                 // Discard frames that were still in flight from an earlier fetch.
                 frames.retain(|frame| {
@@ -321,9 +323,9 @@ async fn fetch_missing(
                     }
                 }
                 let is_appended = consecutive_frames.is_empty()
-                    || mirror.mirror(epoch, consecutive_frames).await
+                    || mirror.append_mirrored(epoch, consecutive_frames).await
                         && wait_for_frame(&mut mirror.watch_progress(), epoch, next_seq.prev()).await;
-                session.send(Out::Credit(v1::LinkCredit { bytes }));
+                session.send(Out::Credit(v1::LinkCredit { bytes: received_bytes }));
                 match dropped_checkpoint {
                     // This node no longer leads the mirror, so stop. The new leader fetches the whole range again.
                     _ if !is_appended => break QueryOutcome::NotFound,
@@ -339,7 +341,7 @@ async fn fetch_missing(
                 end_seq = last_seq.min(Seq(mark.committed_seq))
             }
             In::Refused(rejection) if is_shard(rejection.shard.as_ref(), mirror.id) => {
-                break outcome_or(QueryOutcome::NotFound);
+                break delivered_or(QueryOutcome::NotFound);
             }
             _ => {}
         }
@@ -349,18 +351,18 @@ async fn fetch_missing(
 }
 
 /// Waits until the mirror has appended `seq`. Returns false if the leadership ends or faults first.
-async fn wait_for_frame(watch: &mut watch::Receiver<Progress>, epoch: LeaderEpoch, seq: Seq) -> bool {
-    wait_until(watch, epoch, |progress| progress.appended >= seq).await
+async fn wait_for_frame(progress_rx: &mut watch::Receiver<Progress>, epoch: LeaderEpoch, seq: Seq) -> bool {
+    wait_until(progress_rx, epoch, |progress| progress.appended >= seq).await
 }
 
 /// Waits until `is_reached` is true of the mirror's progress. Returns false if the leadership ends or faults first.
 async fn wait_until(
-    watch: &mut watch::Receiver<Progress>,
+    progress_rx: &mut watch::Receiver<Progress>,
     epoch: LeaderEpoch,
     is_reached: impl Fn(&Progress) -> bool,
 ) -> bool {
     let has_stopped = |progress: &Progress| progress.leader_epoch != Some(epoch) || progress.fault.is_some();
-    let result = watch.wait_for(|progress| has_stopped(progress) || is_reached(progress)).await;
+    let result = progress_rx.wait_for(|progress| has_stopped(progress) || is_reached(progress)).await;
     result.is_ok_and(|progress| !has_stopped(&progress))
 }
 

@@ -5,7 +5,7 @@
 //! - [`Feed`] is the source's end of a link. It validates fetches and picks the frames to push.
 //! - [`LinkCore`] is the mirror's end of one connection. It fetches and validates frames, hands them to the shards,
 //!   grants credit and detects stalls.
-//! - [`Connections`] assigns a link's shards to its connections.
+//! - [`LinkConnections`] assigns a link's shards to its connections.
 //!
 //! [`PeerServer`] and [`Links`] drive the cores over gRPC. Neither touches the volume: frames are appended through the
 //! shard and read through its reader.
@@ -34,7 +34,7 @@ mod task;
 #[cfg(test)]
 mod tests_support;
 
-pub use connections::{ConnectionId, Connections, ConnectionsEffect, ConnectionsInput};
+pub use connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, LinkConnections};
 pub use durable::{DurabilityWaiter, DurableMark, DurableMarks};
 pub use feed::{Feed, FeedEffect, FeedInput};
 pub use frame_ages::FrameAges;

@@ -11,7 +11,7 @@ use meridian_storage::{ChainHash, Frame};
 use meridian_types::{Hlc, LeaderEpoch, Seq, ShardId, Timestamp};
 
 use crate::DurableMark;
-use crate::credit::Credit;
+use crate::credit::FlowControlCredit;
 use crate::frame_ages::FrameAges;
 use crate::protocol::{RejectReason, SourceMark};
 use crate::status::{FaultReason, LinkState, LinkStatus, ShardFault};
@@ -28,7 +28,7 @@ pub struct LinkConfig {
     pub stall_timeout_ms: u64,
     /// Delay before a shard is fetched again from a source that is behind.
     pub retry_delay_ms: u64,
-    /// This region's incarnation, which is included in the durable marks sent to the source.
+    /// This region's incarnation, which is included in the durability reports sent to the source.
     pub hosting_incarnation: u32,
 }
 
@@ -39,8 +39,7 @@ pub struct MirrorState {
     pub appended_seq: Seq,
     /// The chain hash at `appended_seq`.
     pub chain_hash: ChainHash,
-    /// The last frame that is applied and on stable storage at a majority of this region's replicas. Zero while some
-    /// applied frames are not yet stored that way.
+    /// The last applied frame, if a majority of this region's replicas have it on stable storage. Zero otherwise.
     pub durable_seq: Seq,
     /// The last applied frame.
     pub applied_seq: Seq,
@@ -52,8 +51,8 @@ pub struct MirrorState {
     pub leader_epoch: Option<LeaderEpoch>,
     /// Whether another node of this region leads the mirror and fetches the shard.
     pub is_follower: bool,
-    /// Whether the origin has stopped writing under the shard's incarnation. If so, a source that is behind is not an
-    /// error, and each region fetches from every other.
+    /// Whether the shard belongs to an incarnation that a region restore has ended. If so, each region fetches it from
+    /// every other, and a source that is behind is not an error.
     pub is_past_incarnation: bool,
     /// The reason why the mirror no longer accepts frames.
     pub fault: Option<ShardFault>,
@@ -100,7 +99,7 @@ pub enum LinkEffect {
         /// The first requested seq.
         from_seq: Seq,
         /// The chain hash of the frame before `from_seq`.
-        chain_before: ChainHash,
+        prev_chain_hash: ChainHash,
     },
     /// Grant the source this many more bytes.
     Credit(u64),
@@ -126,7 +125,7 @@ enum FetchState {
     Requested {
         /// The next frame expected.
         next_seq: Seq,
-        /// When the fetch was sent, until the source confirms that the chains match.
+        /// When the fetch was sent. `None` once the source has confirmed that its log matches the mirror's.
         pending_since: Option<Timestamp>,
     },
     /// The shard has a fault and is not fetched again until an operator intervenes.
@@ -162,10 +161,10 @@ struct MirroredShard {
     source_responded: bool,
     /// Since when the source has rejected every fetch of this shard.
     rejected_since: Option<Timestamp>,
-    /// When the source last accepted a fetch. The stall timeout counts from no earlier than this.
+    /// When the source last accepted a fetch. The stall timeout starts no earlier than this time.
     accepted_at: Timestamp,
-    /// The HLC of the source's mark when this mirror was first observed to lag.
-    behind_since: Option<Hlc>,
+    /// The HLC of the source's last frame when this mirror was first observed to lag.
+    behind_since_hlc: Option<Hlc>,
     /// Records when the source's log was seen to grow, to estimate the age of missing frames.
     frame_ages: FrameAges,
     /// Last seq and byte size of each batch that was passed to the shard but is not durable yet. A batch's credit is
@@ -186,11 +185,12 @@ impl MirroredShard {
         self.source_mark.is_some_and(|mark| mark.seq > self.state.durable_seq)
     }
 
-    /// Whether the source's mark gives the full lag: the source is still reporting and is level with the origin.
+    /// Whether the source's reported position gives the full lag: the source is still reporting, and has caught up with
+    /// the origin.
     fn is_lag_known(&self) -> bool {
         let is_streaming = matches!(self.fetch_state, FetchState::Requested { pending_since: None, .. });
-        // Completeness is not required for a past incarnation, because no source can compare itself with an origin
-        // that has stopped writing.
+        // For a past incarnation the source need not have caught up with the origin, because an origin that has
+        // stopped writing offers nothing to compare with.
         let is_complete = self.source_mark.is_some_and(|mark| mark.is_complete);
         self.state.is_follower
             || (self.source_responded && (self.state.is_past_incarnation || (is_streaming && is_complete)))
@@ -205,10 +205,10 @@ impl MirroredShard {
         }
     }
 
-    /// Returns the age of the oldest missing frame, if known. It was written after the mirror's last frame and no later
-    /// than the mark that first reported it.
+    /// Returns the age of the oldest missing frame, if known. That frame was written after the mirror's last frame, and
+    /// no later than the source position that first included it.
     fn lag_age(&self, now: Timestamp) -> Option<Duration> {
-        let mark_hlc = self.behind_since.or(self.source_mark.map(|mark| mark.hlc)).unwrap_or_default();
+        let mark_hlc = self.behind_since_hlc.or(self.source_mark.map(|mark| mark.hlc)).unwrap_or_default();
         self.frame_ages.age(self.state.applied_seq.next(), mark_hlc.max(self.state.hlc).time(), now)
     }
 }
@@ -219,18 +219,18 @@ pub struct LinkCore {
     config: LinkConfig,
     connected: bool,
     shards: BTreeMap<ShardId, MirroredShard>,
-    credit: Credit,
+    credit: FlowControlCredit,
     faults: BTreeMap<ShardId, ShardFault>,
     last_progress_at: Timestamp,
-    /// When the peer last sent anything. A healthy peer answers pings and repeats its marks, so silence means a broken
-    /// link.
+    /// When the peer last sent anything. A healthy peer answers pings and repeats its shard positions, so silence means
+    /// a broken link.
     last_received_at: Timestamp,
     last_ping_at: Timestamp,
     /// The latest time observed, to detect the clock jumping back.
-    latest_time: Timestamp,
+    latest_seen_time: Timestamp,
     stalled: bool,
-    /// Number of stall reconnects in quick succession. Receiving frames does not reset the count, because on a slow
-    /// link one shard's frames may arrive on every new connection while another shard's message never gets through.
+    /// Number of reconnects caused by stalls in quick succession. Receiving frames does not reset it: on a slow link,
+    /// one shard's frames may arrive on every new connection while another shard's message never does.
     consecutive_stalls: u32,
     /// When the link last connected, stalled or had its stall count reset.
     stall_free_since: Timestamp,
@@ -238,8 +238,8 @@ pub struct LinkCore {
 }
 
 const PING_INTERVAL_MS: u64 = 1000;
-/// After this long without a message the source's marks count as stale, since it answers pings and repeats its marks at
-/// the ping interval.
+/// The source's reported positions count as stale after this long without a message. A healthy source sends something
+/// every ping interval.
 const STALE_AFTER_MS: u64 = 3 * PING_INTERVAL_MS;
 /// Minimum interval between durable reports for a shard. A suppressed report is sent on the next tick.
 const DURABLE_REPORT_INTERVAL_MS: u64 = 10;
@@ -251,12 +251,12 @@ impl LinkCore {
             config,
             connected: false,
             shards: BTreeMap::new(),
-            credit: Credit::new(config.credit_bytes),
+            credit: FlowControlCredit::new(config.credit_bytes),
             faults: BTreeMap::new(),
             last_progress_at: Timestamp(0),
             last_received_at: Timestamp(0),
             last_ping_at: Timestamp(0),
-            latest_time: Timestamp(0),
+            latest_seen_time: Timestamp(0),
             stalled: false,
             consecutive_stalls: 0,
             stall_free_since: Timestamp(0),
@@ -264,8 +264,8 @@ impl LinkCore {
         }
     }
 
-    /// Handles one input and appends the resulting effects to `out`.
-    pub fn step(&mut self, input: LinkInput, now: Timestamp, out: &mut Vec<LinkEffect>) {
+    /// Handles one input and appends the resulting effects to `effects`.
+    pub fn step(&mut self, input: LinkInput, now: Timestamp, effects: &mut Vec<LinkEffect>) {
         self.handle_clock_regression(now);
         let is_local_input = matches!(
             input,
@@ -278,63 +278,64 @@ impl LinkCore {
             self.last_received_at = now;
         }
         match input {
-            LinkInput::Connected => self.on_connected(now, out),
+            LinkInput::Connected => self.on_connected(now, effects),
             LinkInput::Disconnected => self.on_disconnected(now),
-            LinkInput::MirrorChanged(shard, state) => self.on_mirror_state(shard, state, now, out),
-            LinkInput::Frames { shard, frames } => self.on_frames(shard, frames, now, out),
+            LinkInput::MirrorChanged(shard, state) => self.on_mirror_state(shard, state, now, effects),
+            LinkInput::Frames { shard, frames } => self.on_frames(shard, frames, now, effects),
             LinkInput::Mark(shard, mark) => self.on_mark(shard, mark, now),
             LinkInput::Rejected { shard, reason, last_seq, message } => {
                 self.on_rejected(shard, reason, last_seq, message, now);
             }
             LinkInput::SetCreditShare(bytes) => {
                 self.credit.set_target(bytes);
-                self.flush_credit(1, now, out);
+                self.flush_credit(1, now, effects);
             }
             LinkInput::Withdrawn(bytes) => {
                 self.credit.on_withdrawn(bytes);
-                self.flush_credit(1, now, out);
+                self.flush_credit(1, now, effects);
             }
             LinkInput::Pong(round_trip) => self.status.round_trip = Some(round_trip),
-            LinkInput::Tick => self.tick(now, out),
+            LinkInput::Tick => self.tick(now, effects),
         }
     }
 
     /// Clamps all timers to `now` after the clock has jumped back. They would otherwise be delayed by the length of the
     /// jump.
     fn handle_clock_regression(&mut self, now: Timestamp) {
-        if now < self.latest_time {
+        if now < self.latest_seen_time {
             self.last_progress_at = self.last_progress_at.min(now);
             self.last_received_at = self.last_received_at.min(now);
             self.stall_free_since = self.stall_free_since.min(now);
             self.credit.handle_clock_regression(now);
-            for mirrored in self.shards.values_mut() {
-                mirrored.accepted_at = mirrored.accepted_at.min(now);
-                mirrored.rejected_since = mirrored.rejected_since.map(|since| since.min(now));
+            for mirrored_shard in self.shards.values_mut() {
+                mirrored_shard.accepted_at = mirrored_shard.accepted_at.min(now);
+                mirrored_shard.rejected_since = mirrored_shard.rejected_since.map(|since| since.min(now));
                 if let FetchState::Paused(time) | FetchState::Requested { pending_since: Some(time), .. } =
-                    &mut mirrored.fetch_state
+                    &mut mirrored_shard.fetch_state
                 {
                     *time = (*time).min(now);
                 }
             }
         }
-        self.latest_time = now;
+        self.latest_seen_time = now;
     }
 
-    fn on_connected(&mut self, now: Timestamp, out: &mut Vec<LinkEffect>) {
+    fn on_connected(&mut self, now: Timestamp, effects: &mut Vec<LinkEffect>) {
         self.connected = true;
         self.stalled = false;
         self.last_progress_at = now;
         self.stall_free_since = now;
         self.credit.reset(self.buffered_bytes());
-        self.flush_credit(1, now, out);
-        for (&shard, mirrored) in &mut self.shards {
-            // Report every shard again, even an idle one, because the source does not persist durable marks.
-            mirrored.last_durable_report = None;
-            mirrored.source_responded = false;
-            mirrored.rejected_since = None;
-            Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
-            if !matches!(mirrored.fetch_state, FetchState::Faulted | FetchState::Moving) {
-                Self::send_fetch(shard, mirrored, now, out);
+        self.flush_credit(1, now, effects);
+        for (&shard, mirrored_shard) in &mut self.shards {
+            // Report every shard's durable seq again, even for an idle shard, because the source does not persist
+            // these reports.
+            mirrored_shard.last_durable_report = None;
+            mirrored_shard.source_responded = false;
+            mirrored_shard.rejected_since = None;
+            Self::report_durable(self.config.hosting_incarnation, shard, mirrored_shard, now, effects);
+            if !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Moving) {
+                Self::send_fetch(shard, mirrored_shard, now, effects);
             }
         }
     }
@@ -348,9 +349,9 @@ impl LinkCore {
     pub(crate) fn close(&mut self, now: Timestamp) {
         self.connected = false;
         self.credit.reset(self.buffered_bytes());
-        for mirrored in self.shards.values_mut() {
-            if !matches!(mirrored.fetch_state, FetchState::Faulted | FetchState::Moving) {
-                mirrored.fetch_state = FetchState::Paused(now);
+        for mirrored_shard in self.shards.values_mut() {
+            if !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Moving) {
+                mirrored_shard.fetch_state = FetchState::Paused(now);
             }
         }
     }
@@ -360,17 +361,27 @@ impl LinkCore {
         self.shards.values().flat_map(|shard| shard.buffered_batches.iter().map(|&(_, bytes)| bytes)).sum()
     }
 
-    /// Fetches from the mirror's end, so frames that were sent but not appended are sent again.
-    fn send_fetch(shard: ShardId, mirrored: &mut MirroredShard, now: Timestamp, out: &mut Vec<LinkEffect>) {
-        if mirrored.state.leader_epoch.is_none() || !mirrored.buffered_batches.is_empty() {
+    /// Requests the frames after the mirror's last appended frame, so that frames that were sent but not appended are
+    /// sent again.
+    fn send_fetch(
+        shard: ShardId,
+        mirrored_shard: &mut MirroredShard,
+        now: Timestamp,
+        effects: &mut Vec<LinkEffect>,
+    ) {
+        if mirrored_shard.state.leader_epoch.is_none() || !mirrored_shard.buffered_batches.is_empty() {
             // Postpone the fetch if this node does not lead the mirror, or if frames are still being appended, because
             // the mirror's end is then unknown.
-            mirrored.fetch_state = FetchState::Paused(now);
+            mirrored_shard.fetch_state = FetchState::Paused(now);
             return;
         }
-        let next_seq = mirrored.state.appended_seq.next();
-        mirrored.fetch_state = FetchState::Requested { next_seq, pending_since: Some(now) };
-        out.push(LinkEffect::Fetch { shard, from_seq: next_seq, chain_before: mirrored.state.chain_hash });
+        let next_seq = mirrored_shard.state.appended_seq.next();
+        mirrored_shard.fetch_state = FetchState::Requested { next_seq, pending_since: Some(now) };
+        effects.push(LinkEffect::Fetch {
+            shard,
+            from_seq: next_seq,
+            prev_chain_hash: mirrored_shard.state.chain_hash,
+        });
     }
 
     fn on_mirror_state(
@@ -378,103 +389,104 @@ impl LinkCore {
         shard: ShardId,
         state: MirrorState,
         now: Timestamp,
-        out: &mut Vec<LinkEffect>,
+        effects: &mut Vec<LinkEffect>,
     ) {
         if let Some(fault) = &state.fault {
             self.faults.insert(shard, fault.clone());
         }
-        let faulted = state.fault.is_some();
-        let is_repaired =
-            !faulted && self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::CopyDamaged);
+        let is_faulted = state.fault.is_some();
+        let is_repaired = !is_faulted
+            && self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::CopyDamaged);
         if is_repaired {
             self.faults.remove(&shard);
         }
-        let mirrored = self.shards.entry(shard).or_insert_with(|| MirroredShard {
+        let mirrored_shard = self.shards.entry(shard).or_insert_with(|| MirroredShard {
             state: state.clone(),
             fetch_state: FetchState::Paused(now),
             source_mark: None,
             source_responded: false,
             rejected_since: None,
             accepted_at: now,
-            behind_since: None,
+            behind_since_hlc: None,
             frame_ages: FrameAges::default(),
             buffered_batches: VecDeque::new(),
             last_durable_report: None,
         });
-        if state.durable_seq > mirrored.state.durable_seq {
+        if state.durable_seq > mirrored_shard.state.durable_seq {
             self.last_progress_at = now;
         }
-        let epoch_changed = state.leader_epoch != mirrored.state.leader_epoch;
-        mirrored.state = state;
-        if epoch_changed && !faulted {
+        let epoch_changed = state.leader_epoch != mirrored_shard.state.leader_epoch;
+        mirrored_shard.state = state;
+        if epoch_changed && !is_faulted {
             // Release the credit of frames buffered under the previous leader epoch, because they may never be
             // appended. The new epoch fetches from the log's end and sends its own durable reports.
-            self.credit.release(mirrored.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
-            mirrored.last_durable_report = None;
-            if mirrored.state.leader_epoch.is_none() {
-                // Another node mirrors this shard now, so the mark stored here would go stale.
-                mirrored.source_mark = None;
-                mirrored.behind_since = None;
-                mirrored.source_responded = false;
+            self.credit.release(mirrored_shard.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
+            mirrored_shard.last_durable_report = None;
+            if mirrored_shard.state.leader_epoch.is_none() {
+                // Forget the source's position, which would go stale now that another node mirrors this shard.
+                mirrored_shard.source_mark = None;
+                mirrored_shard.behind_since_hlc = None;
+                mirrored_shard.source_responded = false;
             }
-            if matches!(mirrored.fetch_state, FetchState::Requested { .. }) {
+            if matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
                 if self.connected {
-                    out.push(LinkEffect::Stop(shard));
+                    effects.push(LinkEffect::Stop(shard));
                 }
-                mirrored.fetch_state = FetchState::Paused(now);
+                mirrored_shard.fetch_state = FetchState::Paused(now);
             }
         }
-        if is_repaired && matches!(mirrored.fetch_state, FetchState::Faulted) {
-            mirrored.fetch_state = FetchState::Paused(now);
+        if is_repaired && matches!(mirrored_shard.fetch_state, FetchState::Faulted) {
+            mirrored_shard.fetch_state = FetchState::Paused(now);
         }
-        if faulted {
-            if self.connected && matches!(mirrored.fetch_state, FetchState::Requested { .. }) {
-                out.push(LinkEffect::Stop(shard));
+        if is_faulted {
+            if self.connected && matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
+                effects.push(LinkEffect::Stop(shard));
             }
-            mirrored.fetch_state = FetchState::Faulted;
+            mirrored_shard.fetch_state = FetchState::Faulted;
             // Release the credit of the buffered frames, because the faulted mirror has discarded them.
-            self.credit.release(mirrored.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
+            self.credit.release(mirrored_shard.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
         }
-        while let Some(&(seq, bytes)) = mirrored.buffered_batches.front()
-            && seq <= mirrored.state.durable_seq
+        while let Some(&(seq, bytes)) = mirrored_shard.buffered_batches.front()
+            && seq <= mirrored_shard.state.durable_seq
         {
-            mirrored.buffered_batches.pop_front();
+            mirrored_shard.buffered_batches.pop_front();
             self.credit.release(bytes);
         }
-        if mirrored.source_mark.is_none_or(|mark| mark.seq <= mirrored.state.durable_seq) {
-            mirrored.behind_since = None;
+        if mirrored_shard.source_mark.is_none_or(|mark| mark.seq <= mirrored_shard.state.durable_seq) {
+            mirrored_shard.behind_since_hlc = None;
         }
         if self.connected {
-            let recently_reported = mirrored.last_durable_report.is_some_and(|(_, reported_at)| {
+            let recently_reported = mirrored_shard.last_durable_report.is_some_and(|(_, reported_at)| {
                 reported_at <= now && now.0 < reported_at.0 + DURABLE_REPORT_INTERVAL_MS
             });
             if !recently_reported {
-                Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
+                Self::report_durable(self.config.hosting_incarnation, shard, mirrored_shard, now, effects);
             }
-            if matches!(mirrored.fetch_state, FetchState::Paused(since) if since <= now) {
-                Self::send_fetch(shard, mirrored, now, out);
+            if matches!(mirrored_shard.fetch_state, FetchState::Paused(since) if since <= now) {
+                Self::send_fetch(shard, mirrored_shard, now, effects);
             }
         }
-        self.flush_credit(self.credit.target_bytes() / 8, now, out);
+        self.flush_credit(self.credit.target_bytes() / 8, now, effects);
     }
 
     fn report_durable(
         incarnation: u32,
         shard: ShardId,
-        mirrored: &mut MirroredShard,
+        mirrored_shard: &mut MirroredShard,
         now: Timestamp,
-        out: &mut Vec<LinkEffect>,
+        effects: &mut Vec<LinkEffect>,
     ) {
-        let state = &mirrored.state;
-        let should_report = match mirrored.last_durable_report {
+        let state = &mirrored_shard.state;
+        let should_report = match mirrored_shard.last_durable_report {
             Some((reported_seq, _)) => state.durable_seq > reported_seq,
-            // An empty mirror reports too, because until then the origin cannot tell which frames exist nowhere else.
+            // An empty mirror also sends a first report, because the origin otherwise cannot tell which frames exist
+            // in no other region.
             None => state.durable_seq > Seq::ZERO || state.appended_seq == Seq::ZERO,
         };
         if should_report && let Some(epoch) = state.leader_epoch {
-            mirrored.last_durable_report = Some((mirrored.state.durable_seq, now));
-            let (seq, totals) = (mirrored.state.durable_seq, mirrored.state.totals);
-            out.push(LinkEffect::Durable(
+            mirrored_shard.last_durable_report = Some((mirrored_shard.state.durable_seq, now));
+            let (seq, totals) = (mirrored_shard.state.durable_seq, mirrored_shard.state.totals);
+            effects.push(LinkEffect::Durable(
                 shard,
                 DurableMark { seq, totals, incarnation_and_epoch: (incarnation, epoch) },
             ));
@@ -482,15 +494,15 @@ impl LinkCore {
     }
 
     /// Grants the owed credit if it is at least `min_bytes`, and withdraws any excess over the target.
-    fn flush_credit(&mut self, min_bytes: u64, now: Timestamp, out: &mut Vec<LinkEffect>) {
+    fn flush_credit(&mut self, min_bytes: u64, now: Timestamp, effects: &mut Vec<LinkEffect>) {
         if !self.connected {
             return;
         }
         if let Some(bytes) = self.credit.take_grant(min_bytes) {
-            out.push(LinkEffect::Credit(bytes));
+            effects.push(LinkEffect::Credit(bytes));
         }
         if let Some(bytes) = self.credit.take_withdrawal(now) {
-            out.push(LinkEffect::Withdraw(bytes));
+            effects.push(LinkEffect::Withdraw(bytes));
         }
     }
 
@@ -505,24 +517,27 @@ impl LinkCore {
     }
 
     /// Stops fetching a shard that is moving to another connection.
-    pub(crate) fn begin_move(&mut self, shard: ShardId, out: &mut Vec<LinkEffect>) {
-        let Some(mirrored) = self.shards.get_mut(&shard) else { return };
-        if self.connected && matches!(mirrored.fetch_state, FetchState::Requested { .. }) {
-            out.push(LinkEffect::Stop(shard));
+    pub(crate) fn begin_move(&mut self, shard: ShardId, effects: &mut Vec<LinkEffect>) {
+        let Some(mirrored_shard) = self.shards.get_mut(&shard) else { return };
+        if self.connected && matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
+            effects.push(LinkEffect::Stop(shard));
         }
-        mirrored.rejected_since = None;
-        if !matches!(mirrored.fetch_state, FetchState::Faulted) {
-            mirrored.fetch_state = FetchState::Moving;
+        mirrored_shard.rejected_since = None;
+        if !matches!(mirrored_shard.fetch_state, FetchState::Faulted) {
+            mirrored_shard.fetch_state = FetchState::Moving;
         }
     }
 
-    /// Removes a shard from this connection. Returns `None` while it has buffered frames, because until they are stored
-    /// the mirror's end is unknown and they use this connection's credit.
+    /// Removes a shard from this connection. Returns `None` while the shard has buffered frames, because they use this
+    /// connection's credit, and the mirror's last seq is unknown until they are stored.
     pub(crate) fn detach(&mut self, shard: ShardId) -> Option<DetachedShard> {
-        let mirrored =
-            self.shards.get(&shard).filter(|mirrored| mirrored.buffered_batches.is_empty()).is_some();
-        let mirrored = mirrored.then(|| self.shards.remove(&shard)).flatten()?;
-        Some(DetachedShard { mirrored, fault: self.faults.remove(&shard) })
+        let mirrored_shard = self
+            .shards
+            .get(&shard)
+            .filter(|mirrored_shard| mirrored_shard.buffered_batches.is_empty())
+            .is_some();
+        let mirrored_shard = mirrored_shard.then(|| self.shards.remove(&shard)).flatten()?;
+        Some(DetachedShard { mirrored: mirrored_shard, fault: self.faults.remove(&shard) })
     }
 
     /// Takes over a shard from another connection and fetches it no earlier than `fetch_at`.
@@ -532,41 +547,41 @@ impl LinkCore {
         detached: DetachedShard,
         fetch_at: Timestamp,
         now: Timestamp,
-        out: &mut Vec<LinkEffect>,
+        effects: &mut Vec<LinkEffect>,
     ) {
-        let DetachedShard { mut mirrored, fault } = detached;
+        let DetachedShard { mirrored: mut mirrored_shard, fault } = detached;
         if let Some(fault) = fault {
             self.faults.insert(shard, fault);
         }
-        mirrored.source_responded = false;
+        mirrored_shard.source_responded = false;
         // The new source has received no durable report yet.
-        mirrored.last_durable_report = None;
-        mirrored.accepted_at = now;
-        if !matches!(mirrored.fetch_state, FetchState::Faulted) {
-            mirrored.fetch_state = FetchState::Paused(fetch_at);
+        mirrored_shard.last_durable_report = None;
+        mirrored_shard.accepted_at = now;
+        if !matches!(mirrored_shard.fetch_state, FetchState::Faulted) {
+            mirrored_shard.fetch_state = FetchState::Paused(fetch_at);
         }
         if self.connected {
-            Self::report_durable(self.config.hosting_incarnation, shard, &mut mirrored, now, out);
-            if matches!(mirrored.fetch_state, FetchState::Paused(fetch_at) if fetch_at <= now) {
-                Self::send_fetch(shard, &mut mirrored, now, out);
+            Self::report_durable(self.config.hosting_incarnation, shard, &mut mirrored_shard, now, effects);
+            if matches!(mirrored_shard.fetch_state, FetchState::Paused(fetch_at) if fetch_at <= now) {
+                Self::send_fetch(shard, &mut mirrored_shard, now, effects);
             }
         }
-        self.shards.insert(shard, mirrored);
+        self.shards.insert(shard, mirrored_shard);
     }
 
-    /// Delays the next fetch of a rejected shard until `fetch_at`, without counting the rejection against the node.
+    /// Delays the next fetch of a rejected shard until `fetch_at`, and keeps the rejection from triggering a reconnect.
     pub(crate) fn defer_fetch(&mut self, shard: ShardId, fetch_at: Timestamp) {
-        if let Some(mirrored) = self.shards.get_mut(&shard)
-            && !matches!(mirrored.fetch_state, FetchState::Faulted | FetchState::Moving)
+        if let Some(mirrored_shard) = self.shards.get_mut(&shard)
+            && !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Moving)
         {
-            mirrored.rejected_since = None;
-            mirrored.fetch_state = FetchState::Paused(fetch_at);
+            mirrored_shard.rejected_since = None;
+            mirrored_shard.fetch_state = FetchState::Paused(fetch_at);
         }
     }
 
     /// Returns a shard's durable seq, or `None` if the shard is not on this connection.
     pub(crate) fn durable_seq(&self, shard: ShardId) -> Option<Seq> {
-        self.shards.get(&shard).map(|mirrored| mirrored.state.durable_seq)
+        self.shards.get(&shard).map(|mirrored_shard| mirrored_shard.state.durable_seq)
     }
 
     /// Whether the connection is up and every shard is durable up to the position that the source reported.
@@ -576,15 +591,15 @@ impl LinkCore {
 
     /// Returns each shard's wait state. `is_reachable` tells whether the link's source can be reached at all.
     pub(crate) fn wait_states(&self, is_reachable: bool) -> impl Iterator<Item = (ShardId, WaitState)> {
-        self.shards.iter().map(move |(&shard, mirrored)| {
+        self.shards.iter().map(move |(&shard, mirrored_shard)| {
             let is_streaming = self.connected
-                && matches!(mirrored.fetch_state, FetchState::Requested { pending_since: None, .. });
-            let is_faulted = matches!(mirrored.fetch_state, FetchState::Faulted);
-            let wait_state = if mirrored.state.leader_epoch.is_none() || is_faulted {
+                && matches!(mirrored_shard.fetch_state, FetchState::Requested { pending_since: None, .. });
+            let is_faulted = matches!(mirrored_shard.fetch_state, FetchState::Faulted);
+            let wait_state = if mirrored_shard.state.leader_epoch.is_none() || is_faulted {
                 WaitState::Idle
-            } else if mirrored.is_behind() {
+            } else if mirrored_shard.is_behind() {
                 if is_streaming { WaitState::AwaitingFrames } else { WaitState::AwaitingSource }
-            } else if is_reachable && !mirrored.source_responded {
+            } else if is_reachable && !mirrored_shard.source_responded {
                 WaitState::AwaitingSource
             } else {
                 WaitState::Idle
@@ -597,14 +612,14 @@ impl LinkCore {
     pub fn status(&self, now: Timestamp) -> LinkStatus {
         let mut status = self.status.clone();
         status.oldest_missing_age = Some(Duration::ZERO);
-        for mirrored in self.shards.values() {
-            let lag = mirrored.lag();
+        for mirrored_shard in self.shards.values() {
+            let lag = mirrored_shard.lag();
             status.lag_events += lag.events;
             status.lag_bytes += lag.bytes;
             if lag.events > 0 {
                 status.oldest_missing_age = status
                     .oldest_missing_age
-                    .zip(mirrored.lag_age(now))
+                    .zip(mirrored_shard.lag_age(now))
                     .map(|(oldest_age, shard_age)| oldest_age.max(shard_age));
             }
         }

@@ -18,71 +18,75 @@ impl LinkCore {
         shard: ShardId,
         mut frames: Vec<Frame>,
         now: Timestamp,
-        out: &mut Vec<LinkEffect>,
+        effects: &mut Vec<LinkEffect>,
     ) {
-        let Some(mirrored) = self.shards.get_mut(&shard) else {
+        let Some(mirrored_shard) = self.shards.get_mut(&shard) else {
             self.credit.release(total_bytes(&frames));
             return;
         };
-        if let FetchState::Requested { next_seq, .. } = mirrored.fetch_state {
+        if let FetchState::Requested { next_seq, .. } = mirrored_shard.fetch_state {
             // Frames from an earlier fetch may have been in flight when the new one was sent.
             let duplicate_count =
                 frames.iter().take_while(|frame| frame.header.last_seq() < next_seq).count();
             self.credit.release(total_bytes(&frames[..duplicate_count]));
             frames.drain(..duplicate_count);
         }
-        let bytes = total_bytes(&frames);
+        let received_bytes = total_bytes(&frames);
         let Some(last_seq) = frames.last().map(|last_seq| last_seq.header.last_seq()) else {
-            return self.flush_credit(self.credit.target_bytes() / 8, now, out);
+            return self.flush_credit(self.credit.target_bytes() / 8, now, effects);
         };
-        match (&mut mirrored.fetch_state, mirrored.state.leader_epoch) {
-            // The peer is not trusted: non-contiguous frames are discarded, and fetched again once they are missed.
+        match (&mut mirrored_shard.fetch_state, mirrored_shard.state.leader_epoch) {
+            // Accept only contiguous frames, because the peer is not trusted. Other frames are discarded and fetched
+            // again later.
             (FetchState::Requested { next_seq, pending_since }, Some(epoch))
                 if is_contiguous(&frames, shard, *next_seq) =>
             {
                 *next_seq = last_seq.next();
                 *pending_since = None;
-                mirrored.rejected_since = None;
-                mirrored.source_responded = true;
+                mirrored_shard.rejected_since = None;
+                mirrored_shard.source_responded = true;
                 if self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::Damaged) {
-                    // The source has been repaired.
+                    // Valid frames show that the damaged source has been repaired, so clear the fault.
                     self.faults.remove(&shard);
                 }
-                mirrored.buffered_batches.push_back((last_seq, bytes));
+                mirrored_shard.buffered_batches.push_back((last_seq, received_bytes));
                 self.last_progress_at = now;
-                out.push(LinkEffect::Append(shard, epoch, frames));
+                effects.push(LinkEffect::Append(shard, epoch, frames));
             }
             // Discard the frames and release their credit: they belong to an earlier fetch, or the mirror accepts no
             // frames now.
-            _ => self.credit.release(bytes),
+            _ => self.credit.release(received_bytes),
         }
-        self.flush_credit(self.credit.target_bytes() / 8, now, out);
+        self.flush_credit(self.credit.target_bytes() / 8, now, effects);
     }
 
     pub(super) fn on_mark(&mut self, shard: ShardId, mark: SourceMark, now: Timestamp) {
-        let Some(mirrored) = self.shards.get_mut(&shard) else { return };
-        mirrored.source_responded = true;
-        if let FetchState::Requested { pending_since, .. } = &mut mirrored.fetch_state
+        let Some(mirrored_shard) = self.shards.get_mut(&shard) else { return };
+        mirrored_shard.source_responded = true;
+        if let FetchState::Requested { pending_since, .. } = &mut mirrored_shard.fetch_state
             && pending_since.take().is_some()
         {
-            mirrored.accepted_at = now;
-            mirrored.rejected_since = None;
+            mirrored_shard.accepted_at = now;
+            mirrored_shard.rejected_since = None;
         }
-        if mark.seq <= mirrored.state.appended_seq
+        if mark.seq <= mirrored_shard.state.appended_seq
             && self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::Damaged)
         {
             // The chain matches and nothing is left to read, so the source has been repaired.
             self.faults.remove(&shard);
         }
-        let was_idle = mirrored.source_mark.is_none_or(|previous| previous.seq <= mirrored.state.durable_seq);
-        mirrored.source_mark = Some(mark);
+        let was_idle = mirrored_shard
+            .source_mark
+            .is_none_or(|previous| previous.seq <= mirrored_shard.state.durable_seq);
+        mirrored_shard.source_mark = Some(mark);
         if mark.is_complete {
-            mirrored.frame_ages.observe(mark.seq, now);
+            mirrored_shard.frame_ages.observe(mark.seq, now);
         }
-        if mark.seq > mirrored.state.durable_seq {
-            mirrored.behind_since.get_or_insert(mark.hlc);
+        if mark.seq > mirrored_shard.state.durable_seq {
+            mirrored_shard.behind_since_hlc.get_or_insert(mark.hlc);
             if was_idle {
-                // Start the stall timer now, because until this mark there was nothing to read.
+                // Start the stall timer now, because there was nothing to read before the source reported this
+                // position.
                 self.last_progress_at = self.last_progress_at.max(now);
             }
         }
@@ -96,30 +100,32 @@ impl LinkCore {
         message: String,
         now: Timestamp,
     ) {
-        let Some(mirrored) = self.shards.get_mut(&shard) else { return };
-        if matches!(mirrored.fetch_state, FetchState::Faulted | FetchState::Moving) {
+        let Some(mirrored_shard) = self.shards.get_mut(&shard) else { return };
+        if matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Moving) {
             // Ignore the rejection of a fetch that has since been stopped, because a retry would send frames to a
             // mirror that accepts none.
             return;
         }
         match reason.fault() {
-            None if mirrored.state.is_past_incarnation && reason == RejectReason::Behind => {
-                // For a past incarnation the source may stay behind forever, so this rejection does not count towards
-                // a stall.
-                mirrored.source_responded = true;
-                mirrored.rejected_since = None;
-                mirrored.fetch_state = FetchState::Paused(Timestamp(now.0 + self.config.stall_timeout_ms));
+            None if mirrored_shard.state.is_past_incarnation && reason == RejectReason::Behind => {
+                // A source may stay behind forever on a past incarnation's shard, so this rejection does not count
+                // towards a stall.
+                mirrored_shard.source_responded = true;
+                mirrored_shard.rejected_since = None;
+                mirrored_shard.fetch_state =
+                    FetchState::Paused(Timestamp(now.0 + self.config.stall_timeout_ms));
             }
             None => {
-                mirrored.rejected_since.get_or_insert(now);
-                mirrored.fetch_state = FetchState::Paused(Timestamp(now.0 + self.config.retry_delay_ms));
+                mirrored_shard.rejected_since.get_or_insert(now);
+                mirrored_shard.fetch_state =
+                    FetchState::Paused(Timestamp(now.0 + self.config.retry_delay_ms));
             }
             Some(reason) => {
                 tracing::error!(%shard, reason = reason.name(), %last, message, "mirroring has stopped for this shard because of a fault");
-                let seq = mirrored.state.appended_seq;
+                let seq = mirrored_shard.state.appended_seq;
                 self.faults.insert(shard, ShardFault { shard, seq, reason, message });
                 // A damaged source gets repaired and can be retried, but diverged histories never converge.
-                mirrored.fetch_state = if reason == FaultReason::Damaged {
+                mirrored_shard.fetch_state = if reason == FaultReason::Damaged {
                     FetchState::Paused(Timestamp(now.0 + self.config.stall_timeout_ms))
                 } else {
                     FetchState::Faulted
@@ -128,59 +134,61 @@ impl LinkCore {
         }
     }
 
-    pub(super) fn tick(&mut self, now: Timestamp, out: &mut Vec<LinkEffect>) {
+    pub(super) fn tick(&mut self, now: Timestamp, effects: &mut Vec<LinkEffect>) {
         if !self.connected {
             return;
         }
         if now.0 >= self.last_ping_at.0 + PING_INTERVAL_MS || now < self.last_ping_at {
             self.last_ping_at = now;
-            out.push(LinkEffect::Ping);
+            effects.push(LinkEffect::Ping);
         }
-        for (&shard, mirrored) in &mut self.shards {
-            Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
-            if matches!(mirrored.fetch_state, FetchState::Paused(until) if until <= now) {
-                Self::send_fetch(shard, mirrored, now, out);
+        for (&shard, mirrored_shard) in &mut self.shards {
+            Self::report_durable(self.config.hosting_incarnation, shard, mirrored_shard, now, effects);
+            if matches!(mirrored_shard.fetch_state, FetchState::Paused(until) if until <= now) {
+                Self::send_fetch(shard, mirrored_shard, now, effects);
             }
         }
         // Flush even small amounts of credit, or the last bytes of a backlog would be held up.
-        self.flush_credit(1, now, out);
-        // Find the longest wait for frames. A source owes frames only after it has accepted the fetch.
+        self.flush_credit(1, now, effects);
+        // Find the longest wait for frames, counting only shards whose fetch the source has accepted.
         let awaited_since = self
             .shards
             .values()
-            .filter(|mirrored| {
-                matches!(mirrored.fetch_state, FetchState::Requested { pending_since: None, .. })
-                    && mirrored.is_behind()
+            .filter(|mirrored_shard| {
+                matches!(mirrored_shard.fetch_state, FetchState::Requested { pending_since: None, .. })
+                    && mirrored_shard.is_behind()
             })
-            .map(|mirrored| mirrored.accepted_at.max(self.last_progress_at))
+            .map(|mirrored_shard| mirrored_shard.accepted_at.max(self.last_progress_at))
             .min();
         let timeout_ms = self.config.stall_timeout_ms << self.consecutive_stalls.min(MAX_TIMEOUT_DOUBLINGS);
-        let is_late = |since: Timestamp| now.0 >= since.0 + timeout_ms;
-        let request_timed_out = self.credit.withdrawal_pending_since().is_some_and(is_late)
-            || self.shards.values().any(|mirrored| {
-                matches!(mirrored.fetch_state, FetchState::Requested { pending_since: Some(since), .. } if is_late(since))
+        let has_timed_out = |since: Timestamp| now.0 >= since.0 + timeout_ms;
+        let request_timed_out = self.credit.withdrawal_pending_since().is_some_and(has_timed_out)
+            || self.shards.values().any(|mirrored_shard| {
+                matches!(mirrored_shard.fetch_state, FetchState::Requested { pending_since: Some(since), .. } if has_timed_out(since))
             });
-        let no_progress = awaited_since.is_some_and(is_late);
+        let progress_timed_out = awaited_since.is_some_and(has_timed_out);
         let peer_timed_out = now.0 >= self.last_received_at.0 + timeout_ms;
         // Reconnect if a shard has been rejected for too long, because another node of the source's region may have
         // it.
-        let rejected_too_long = self.shards.values().any(|mirrored| {
-            mirrored.state.leader_epoch.is_some()
-                && mirrored.rejected_since.is_some_and(|since| now.0 >= since.0 + timeout_ms)
+        let rejected_too_long = self.shards.values().any(|mirrored_shard| {
+            mirrored_shard.state.leader_epoch.is_some()
+                && mirrored_shard.rejected_since.is_some_and(|since| now.0 >= since.0 + timeout_ms)
         });
-        if no_progress || peer_timed_out || request_timed_out || rejected_too_long {
+        if progress_timed_out || peer_timed_out || request_timed_out || rejected_too_long {
             self.status.stall_count += 1;
             self.stalled = true;
             self.consecutive_stalls += 1;
             self.last_progress_at = now;
             self.last_received_at = now;
             self.stall_free_since = now;
-            for mirrored in self.shards.values_mut() {
-                if let FetchState::Requested { pending_since: Some(since), .. } = &mut mirrored.fetch_state {
+            for mirrored_shard in self.shards.values_mut() {
+                if let FetchState::Requested { pending_since: Some(since), .. } =
+                    &mut mirrored_shard.fetch_state
+                {
                     *since = now;
                 }
             }
-            out.push(LinkEffect::Reconnect);
+            effects.push(LinkEffect::Reconnect);
         } else if !self.shards.values().any(MirroredShard::is_behind)
             || now.0 >= self.stall_free_since.0 + 2 * timeout_ms
         {

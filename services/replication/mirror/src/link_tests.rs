@@ -40,11 +40,11 @@ impl Fixture {
         if matches!(input, LinkInput::Connected) {
             self.granted_bytes = 0;
         }
-        let mut out = Vec::new();
-        self.link.step(input, Timestamp(self.now_ms), &mut out);
+        let mut effects = Vec::new();
+        self.link.step(input, Timestamp(self.now_ms), &mut effects);
         self.granted_bytes +=
-            out.iter().map(|e| if let LinkEffect::Credit(bytes) = e { *bytes } else { 0 }).sum::<u64>();
-        out
+            effects.iter().map(|e| if let LinkEffect::Credit(bytes) = e { *bytes } else { 0 }).sum::<u64>();
+        effects
     }
 
     /// Reports that the mirror of `log` has `appended` frames, of which `durable` are durable.
@@ -61,9 +61,9 @@ impl Fixture {
     }
 
     /// Advances the clock in ticks, and answers pings if `peer_responds`.
-    fn advance_clock(&mut self, millis: u64, peer_responds: bool) -> Vec<LinkEffect> {
+    fn advance_clock(&mut self, duration_ms: u64, peer_responds: bool) -> Vec<LinkEffect> {
         let mut out = Vec::new();
-        let deadline_ms = self.now_ms + millis;
+        let deadline_ms = self.now_ms + duration_ms;
         while self.now_ms < deadline_ms {
             self.now_ms += 100;
             let effects = self.step(LinkInput::Tick);
@@ -97,11 +97,13 @@ fn mirror_state(log: &[Frame], appended: u64, durable: u64) -> MirrorState {
     }
 }
 
-fn fetches(effects: &[LinkEffect]) -> Vec<(ShardId, u64, ChainHash)> {
+fn fetch_requests(effects: &[LinkEffect]) -> Vec<(ShardId, u64, ChainHash)> {
     effects
         .iter()
         .filter_map(|e| match e {
-            LinkEffect::Fetch { shard, from_seq, chain_before } => Some((*shard, from_seq.0, *chain_before)),
+            LinkEffect::Fetch { shard, from_seq, prev_chain_hash } => {
+                Some((*shard, from_seq.0, *prev_chain_hash))
+            }
             _ => None,
         })
         .collect()
@@ -132,50 +134,53 @@ fn total_bytes(frames: &[Frame]) -> u64 {
 
 #[test]
 fn fetches_from_end_of_each_mirror() {
-    let (log_a, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
+    let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
     let mut fixture = Fixture::new();
-    assert!(fixture.report_mirror(&log_a, 4, 2).is_empty(), "not connected");
-    let out = fixture.step(LinkInput::Connected);
+    assert!(fixture.report_mirror(&shard_log, 4, 2).is_empty(), "not connected");
+    let effects = fixture.step(LinkInput::Connected);
     assert_eq!(
-        fetches(&out),
-        [(shard(0), 5, chain_hash_at(&log_a, 4))],
+        fetch_requests(&effects),
+        [(shard(0), 5, chain_hash_at(&shard_log, 4))],
         "after what is appended, durable or not"
     );
-    assert!(matches!(out[0], LinkEffect::Credit(8_000)));
+    assert!(matches!(effects[0], LinkEffect::Credit(8_000)));
     assert_eq!(
-        fetches(&fixture.report_mirror(&log_b, 0, 0)),
+        fetch_requests(&fixture.report_mirror(&log_b, 0, 0)),
         [(shard(1), 1, ChainHash::GENESIS)],
         "a copy that is opened later"
     );
-    assert!(fetches(&fixture.report_mirror(&log_b, 0, 0)).is_empty(), "once");
+    assert!(fetch_requests(&fixture.report_mirror(&log_b, 0, 0)).is_empty(), "once");
 }
 
 #[test]
 fn fetches_only_once_mirror_has_leader() {
-    let log_a = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(shard(0), 1, 9, 10);
     let mut fixture = Fixture::new();
     fixture.step(LinkInput::Connected);
     fixture.step(LinkInput::MirrorChanged(
         shard(0),
-        MirrorState { leader_epoch: None, ..mirror_state(&log_a, 3, 3) },
+        MirrorState { leader_epoch: None, ..mirror_state(&shard_log, 3, 3) },
     ));
-    assert!(fetches(&fixture.advance_clock(2_000, true)).is_empty());
-    assert_eq!(fetches(&fixture.report_mirror(&log_a, 3, 3)), [(shard(0), 4, chain_hash_at(&log_a, 3))]);
+    assert!(fetch_requests(&fixture.advance_clock(2_000, true)).is_empty());
+    assert_eq!(
+        fetch_requests(&fixture.report_mirror(&shard_log, 3, 3)),
+        [(shard(0), 4, chain_hash_at(&shard_log, 3))]
+    );
 }
 
 #[test]
 fn appends_frames_in_order_exactly_once() {
-    let log_a = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&log_a, 2)]);
-    assert_eq!(appended_frames(&fixture.receive_frames(&log_a[2..4])), log_a[2..4]);
-    assert!(appended_frames(&fixture.receive_frames(&log_a[2..4])).is_empty(), "twice");
-    assert!(appended_frames(&fixture.receive_frames(&log_a[6..7])).is_empty(), "with a hole");
+    let shard_log = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&shard_log, 2)]);
+    assert_eq!(appended_frames(&fixture.receive_frames(&shard_log[2..4])), shard_log[2..4]);
+    assert!(appended_frames(&fixture.receive_frames(&shard_log[2..4])).is_empty(), "twice");
+    assert!(appended_frames(&fixture.receive_frames(&shard_log[6..7])).is_empty(), "with a hole");
     assert_eq!(
-        appended_frames(&fixture.receive_frames(&log_a[3..6])),
-        log_a[4..6],
+        appended_frames(&fixture.receive_frames(&shard_log[3..6])),
+        shard_log[4..6],
         "an earlier question has brought the first already"
     );
-    let frames_with_gap = [log_a[6].clone(), log_a[8].clone()];
+    let frames_with_gap = [shard_log[6].clone(), shard_log[8].clone()];
     assert!(appended_frames(&fixture.receive_frames(&frames_with_gap)).is_empty(), "with a hole inside");
     let foreign_frames =
         LinkInput::Frames { shard: shard(0), frames: build_log(shard(7), 1, 7, 10)[6..].to_vec() };
@@ -185,25 +190,28 @@ fn appends_frames_in_order_exactly_once() {
         "frames of an unrequested shard are ignored"
     );
     // All credit is refunded: immediately for discarded frames, and on becoming durable for the rest.
-    fixture.report_mirror(&log_a, 6, 6);
+    fixture.report_mirror(&shard_log, 6, 6);
     fixture.advance_clock(100, true);
-    let discarded_bytes = total_bytes(&log_a[2..4])
-        + total_bytes(&log_a[3..4])
-        + total_bytes(&log_a[6..7])
+    let discarded_bytes = total_bytes(&shard_log[2..4])
+        + total_bytes(&shard_log[3..4])
+        + total_bytes(&shard_log[6..7])
         + total_bytes(&frames_with_gap)
-        + 2 * total_bytes(&log_a[..1]);
-    assert_eq!(fixture.granted_bytes, 8_000 + total_bytes(&log_a[2..6]) + discarded_bytes);
+        + 2 * total_bytes(&shard_log[..1]);
+    assert_eq!(fixture.granted_bytes, 8_000 + total_bytes(&shard_log[2..6]) + discarded_bytes);
 }
 
 #[test]
 fn retries_lagging_source_after_delay() {
-    let log_a = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(shard(0), 1, 9, 10);
     for reason in [RejectReason::Behind, RejectReason::UnknownShard] {
-        let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+        let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
         assert_eq!(fixture.status().state, LinkState::Connecting, "what is missing is not known yet");
         fixture.reject(shard(0), reason);
-        assert!(fetches(&fixture.advance_clock(900, true)).is_empty());
-        assert_eq!(fetches(&fixture.advance_clock(200, true)), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
+        assert!(fetch_requests(&fixture.advance_clock(900, true)).is_empty());
+        assert_eq!(
+            fetch_requests(&fixture.advance_clock(200, true)),
+            [(shard(0), 6, chain_hash_at(&shard_log, 5))]
+        );
         assert!(fixture.status().faults.is_empty());
         assert_eq!(fixture.status().state, LinkState::Connecting, "nor is it now");
         fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
@@ -216,35 +224,38 @@ fn divergence_permanently_faults_only_its_shard() {
     for (reason, fault_name) in
         [(RejectReason::ChainDiffers, "CHAIN_DIFFERS"), (RejectReason::OriginShorter, "ORIGIN_SHORTER")]
     {
-        let (log_a, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
-        let mut fixture = Fixture::connected(&[(&log_a, 5), (&log_b, 5)]);
+        let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
+        let mut fixture = Fixture::connected(&[(&shard_log, 5), (&log_b, 5)]);
         fixture.reject(shard(0), reason);
         let status = fixture.status();
         assert_eq!(status.state, LinkState::Faulted);
         assert_eq!((status.faults[0].shard, status.faults[0].reason.name()), (shard(0), fault_name));
-        assert!(appended_frames(&fixture.receive_frames(&log_a[5..7])).is_empty(), "nothing is appended");
+        assert!(appended_frames(&fixture.receive_frames(&shard_log[5..7])).is_empty(), "nothing is appended");
         assert_eq!(
             appended_frames(&fixture.receive_frames(&log_b[5..7])),
             log_b[5..7],
             "other shards continue"
         );
         // Nothing clears the fault: not a state report, time, a late message or a new connection.
-        assert!(fetches(&fixture.report_mirror(&log_a, 5, 5)).is_empty());
+        assert!(fetch_requests(&fixture.report_mirror(&shard_log, 5, 5)).is_empty());
         fixture.reject(shard(0), RejectReason::Behind);
         fixture.reject(shard(0), RejectReason::Damaged);
-        assert!(fetches(&fixture.advance_clock(60_000, true)).iter().all(|fetch| fetch.0 != shard(0)));
+        assert!(fetch_requests(&fixture.advance_clock(60_000, true)).iter().all(|fetch| fetch.0 != shard(0)));
         fixture.report_mirror(&log_b, 7, 7);
         fixture.step(LinkInput::Disconnected);
-        assert_eq!(fetches(&fixture.step(LinkInput::Connected)), [(shard(1), 8, chain_hash_at(&log_b, 7))]);
+        assert_eq!(
+            fetch_requests(&fixture.step(LinkInput::Connected)),
+            [(shard(1), 8, chain_hash_at(&log_b, 7))]
+        );
         assert_eq!(fixture.status().faults[0].reason.name(), fault_name);
     }
 }
 
 #[test]
 fn faulted_mirror_drops_frames_and_releases_credit() {
-    let log_a = build_log(shard(0), 1, 9, 500);
-    let mut fixture = Fixture::connected(&[(&log_a, 2)]);
-    fixture.receive_frames(&log_a[2..6]);
+    let shard_log = build_log(shard(0), 1, 9, 500);
+    let mut fixture = Fixture::connected(&[(&shard_log, 2)]);
+    fixture.receive_frames(&shard_log[2..6]);
     let fault = ShardFault {
         shard: shard(0),
         seq: Seq(5),
@@ -253,41 +264,44 @@ fn faulted_mirror_drops_frames_and_releases_credit() {
     };
     fixture.step(LinkInput::MirrorChanged(
         shard(0),
-        MirrorState { fault: Some(fault.clone()), ..mirror_state(&log_a, 4, 2) },
+        MirrorState { fault: Some(fault.clone()), ..mirror_state(&shard_log, 4, 2) },
     ));
     assert_eq!(fixture.status().faults.first(), Some(&fault));
     fixture.reject(shard(0), RejectReason::Damaged);
-    assert!(appended_frames(&fixture.receive_frames(&log_a[6..8])).is_empty());
+    assert!(appended_frames(&fixture.receive_frames(&shard_log[6..8])).is_empty());
     fixture.step(LinkInput::MirrorChanged(
         shard(0),
-        MirrorState { fault: Some(fault), ..mirror_state(&log_a, 4, 4) },
+        MirrorState { fault: Some(fault), ..mirror_state(&shard_log, 4, 4) },
     ));
-    assert!(fetches(&fixture.advance_clock(60_000, true)).is_empty());
-    assert_eq!(fixture.granted_bytes, 8_000 + total_bytes(&log_a[2..8]));
+    assert!(fetch_requests(&fixture.advance_clock(60_000, true)).is_empty());
+    assert_eq!(fixture.granted_bytes, 8_000 + total_bytes(&shard_log[2..8]));
 }
 
 #[test]
 fn retries_damaged_source_and_clears_fault_on_delivery() {
-    let log_a = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+    let shard_log = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
     fixture.reject(shard(0), RejectReason::Damaged);
     assert_eq!(fixture.status().faults[0].reason, FaultReason::Damaged);
-    assert_eq!(fetches(&fixture.advance_clock(10_000, true)), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
+    assert_eq!(
+        fetch_requests(&fixture.advance_clock(10_000, true)),
+        [(shard(0), 6, chain_hash_at(&shard_log, 5))]
+    );
     assert_eq!(fixture.status().faults.len(), 1);
-    fixture.receive_frames(&log_a[5..6]);
+    fixture.receive_frames(&shard_log[5..6]);
     assert!(fixture.status().faults.is_empty());
 }
 
 #[test]
 fn damaged_source_does_not_count_as_stall() {
-    let log_a = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+    let shard_log = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
     for _ in 0..5 {
         fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
         fixture.reject(shard(0), RejectReason::Damaged);
-        let out = fixture.advance_clock(10_000, true);
-        assert_eq!(count_reconnects(&out), 0, "reconnecting would not help");
-        assert_eq!(fetches(&out), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
+        let effects = fixture.advance_clock(10_000, true);
+        assert_eq!(count_reconnects(&effects), 0, "reconnecting would not help");
+        assert_eq!(fetch_requests(&effects), [(shard(0), 6, chain_hash_at(&shard_log, 5))]);
     }
     fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
@@ -300,44 +314,50 @@ fn damaged_source_does_not_count_as_stall() {
 
 #[test]
 fn refetches_after_reconnect_once_mirror_end_is_known() {
-    let (log_a, log_b) = (build_log(shard(0), 1, 9, 1000), build_log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&log_a, 2), (&log_b, 0)]);
-    fixture.receive_frames(&log_a[2..5]);
+    let (shard_log, log_b) = (build_log(shard(0), 1, 9, 1000), build_log(shard(1), 1, 9, 10));
+    let mut fixture = Fixture::connected(&[(&shard_log, 2), (&log_b, 0)]);
+    fixture.receive_frames(&shard_log[2..5]);
     fixture.step(LinkInput::Disconnected);
     assert_eq!(fixture.status().state, LinkState::Connecting);
-    let out = fixture.step(LinkInput::Connected);
+    let effects = fixture.step(LinkInput::Connected);
     assert_eq!(
-        fetches(&out),
+        fetch_requests(&effects),
         [(shard(1), 1, ChainHash::GENESIS)],
         "frames 3 to 5 are still on their way to their copy"
     );
-    assert_eq!(fixture.granted_bytes, 8_000 - total_bytes(&log_a[2..5]), "and still fill memory");
-    assert!(fetches(&fixture.report_mirror(&log_a, 4, 3)).is_empty());
-    assert!(fetches(&fixture.advance_clock(500, true)).is_empty());
-    assert!(fetches(&fixture.report_mirror(&log_a, 5, 4)).is_empty(), "appended is not yet durable");
-    assert_eq!(fetches(&fixture.report_mirror(&log_a, 5, 5)), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
+    assert_eq!(fixture.granted_bytes, 8_000 - total_bytes(&shard_log[2..5]), "and still fill memory");
+    assert!(fetch_requests(&fixture.report_mirror(&shard_log, 4, 3)).is_empty());
+    assert!(fetch_requests(&fixture.advance_clock(500, true)).is_empty());
+    assert!(
+        fetch_requests(&fixture.report_mirror(&shard_log, 5, 4)).is_empty(),
+        "appended is not yet durable"
+    );
     assert_eq!(
-        appended_frames(&fixture.receive_frames(&log_a[4..6])),
-        log_a[5..6],
+        fetch_requests(&fixture.report_mirror(&shard_log, 5, 5)),
+        [(shard(0), 6, chain_hash_at(&shard_log, 5))]
+    );
+    assert_eq!(
+        appended_frames(&fixture.receive_frames(&shard_log[4..6])),
+        shard_log[5..6],
         "only requested frames are appended"
     );
-    assert!(appended_frames(&fixture.receive_frames(&log_a[5..6])).is_empty());
-    fixture.report_mirror(&log_a, 6, 6);
+    assert!(appended_frames(&fixture.receive_frames(&shard_log[5..6])).is_empty());
+    fixture.report_mirror(&shard_log, 6, 6);
     fixture.advance_clock(100, true);
     assert_eq!(
         fixture.granted_bytes,
-        8_000 + total_bytes(&log_a[4..6]) + total_bytes(&log_a[5..6]),
+        8_000 + total_bytes(&shard_log[4..6]) + total_bytes(&shard_log[5..6]),
         "what was given less what came is all of it"
     );
 }
 
 #[test]
 fn credit_released_while_disconnected_is_granted_once() {
-    let log_a = build_log(shard(0), 1, 9, 1000);
-    let mut fixture = Fixture::connected(&[(&log_a, 0)]);
-    fixture.receive_frames(&log_a[..4]);
+    let shard_log = build_log(shard(0), 1, 9, 1000);
+    let mut fixture = Fixture::connected(&[(&shard_log, 0)]);
+    fixture.receive_frames(&shard_log[..4]);
     fixture.step(LinkInput::Disconnected);
-    fixture.report_mirror(&log_a, 4, 4);
+    fixture.report_mirror(&shard_log, 4, 4);
     fixture.advance_clock(300, false);
     fixture.step(LinkInput::Connected);
     fixture.advance_clock(300, true);
@@ -346,34 +366,34 @@ fn credit_released_while_disconnected_is_granted_once() {
 
 #[test]
 fn reconnect_grants_no_credit_while_buffer_is_full() {
-    let (log_a, log_b) = (build_log(shard(0), 1, 9, 1000), build_log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&log_a, 0), (&log_b, 0)]);
-    fixture.receive_frames(&log_a[..8]);
-    assert!(total_bytes(&log_a[..8]) > 8_000, "the last frame overdraws");
+    let (shard_log, log_b) = (build_log(shard(0), 1, 9, 1000), build_log(shard(1), 1, 9, 10));
+    let mut fixture = Fixture::connected(&[(&shard_log, 0), (&log_b, 0)]);
+    fixture.receive_frames(&shard_log[..8]);
+    assert!(total_bytes(&shard_log[..8]) > 8_000, "the last frame overdraws");
     for _ in 0..10 {
         fixture.step(LinkInput::Disconnected);
         fixture.step(LinkInput::Connected);
         fixture.advance_clock(500, true);
         assert_eq!(fixture.granted_bytes, 0);
     }
-    fixture.report_mirror(&log_a, 8, 8);
+    fixture.report_mirror(&shard_log, 8, 8);
     fixture.advance_clock(100, true);
     assert_eq!(fixture.granted_bytes, 8_000, "what was over the credit is not given again");
 }
 
 #[test]
 fn batches_credit_until_threshold_or_next_tick() {
-    let log_a = build_log(shard(0), 1, 9, 100);
-    let frame_bytes = total_bytes(&log_a[..1]);
-    let mut fixture = Fixture::connected(&[(&log_a, 0)]);
-    for frame in &log_a {
+    let shard_log = build_log(shard(0), 1, 9, 100);
+    let frame_bytes = total_bytes(&shard_log[..1]);
+    let mut fixture = Fixture::connected(&[(&shard_log, 0)]);
+    for frame in &shard_log {
         fixture.receive_frames(std::slice::from_ref(frame));
     }
-    fixture.report_mirror(&log_a, 9, 1);
+    fixture.report_mirror(&shard_log, 9, 1);
     assert_eq!(fixture.granted_bytes, 8_000, "one frame is not worth it");
-    fixture.report_mirror(&log_a, 9, 8);
+    fixture.report_mirror(&shard_log, 9, 8);
     assert_eq!(fixture.granted_bytes, 8_000 + 8 * frame_bytes);
-    fixture.report_mirror(&log_a, 9, 9);
+    fixture.report_mirror(&shard_log, 9, 9);
     assert_eq!(fixture.granted_bytes, 8_000 + 8 * frame_bytes);
     fixture.advance_clock(100, true);
     assert_eq!(
@@ -384,10 +404,10 @@ fn batches_credit_until_threshold_or_next_tick() {
 }
 
 #[test]
-fn reports_durable_marks_and_repeats_them_on_reconnect() {
-    let log_a = build_log(shard(0), 1, 9, 10);
+fn reports_durable_seqs_and_repeats_them_on_reconnect() {
+    let shard_log = build_log(shard(0), 1, 9, 10);
     let mut fixture = Fixture::new();
-    fixture.report_mirror(&log_a, 4, 3);
+    fixture.report_mirror(&shard_log, 4, 3);
     let expected_report = |seq| {
         (
             shard(0),
@@ -400,28 +420,28 @@ fn reports_durable_marks_and_repeats_them_on_reconnect() {
         "the source keeps them in memory alone"
     );
     assert_eq!(
-        durable_reports(&fixture.report_mirror(&log_a, 4, 4)),
+        durable_reports(&fixture.report_mirror(&shard_log, 4, 4)),
         [],
         "not one by one: a word of its own wakes the source's node"
     );
     assert_eq!(durable_reports(&fixture.advance_clock(100, true)), [expected_report(4)]);
-    assert!(durable_reports(&fixture.report_mirror(&log_a, 5, 4)).is_empty(), "appended is not durable");
+    assert!(durable_reports(&fixture.report_mirror(&shard_log, 5, 4)).is_empty(), "appended is not durable");
     fixture.advance_clock(100, true);
     assert_eq!(
-        durable_reports(&fixture.report_mirror(&log_a, 6, 5)),
+        durable_reports(&fixture.report_mirror(&shard_log, 6, 5)),
         [expected_report(5)],
         "at once after a while"
     );
     fixture.step(LinkInput::Disconnected);
-    assert_eq!(durable_reports(&fixture.report_mirror(&log_a, 6, 6)), []);
+    assert_eq!(durable_reports(&fixture.report_mirror(&shard_log, 6, 6)), []);
     assert_eq!(durable_reports(&fixture.step(LinkInput::Connected)), [expected_report(6)]);
     assert!(durable_reports(&fixture.advance_clock(1_000, true)).is_empty());
 }
 
 #[test]
 fn backlog_without_progress_is_a_stall() {
-    let log_a = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+    let shard_log = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
     fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
     assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0, "nothing to read");
     fixture.step(LinkInput::Mark(shard(0), source_mark(6)));
@@ -434,18 +454,21 @@ fn backlog_without_progress_is_a_stall() {
     assert_eq!((fixture.status().stall_count, fixture.status().state), (1, LinkState::Stalled));
     fixture.step(LinkInput::Disconnected);
     assert_eq!(fixture.status().reconnect_count, 1);
-    assert_eq!(fetches(&fixture.step(LinkInput::Connected)), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
+    assert_eq!(
+        fetch_requests(&fixture.step(LinkInput::Connected)),
+        [(shard(0), 6, chain_hash_at(&shard_log, 5))]
+    );
     fixture.advance_clock(5_000, true);
-    fixture.receive_frames(&log_a[5..6]);
-    fixture.report_mirror(&log_a, 6, 6);
+    fixture.receive_frames(&shard_log[5..6]);
+    fixture.report_mirror(&shard_log, 6, 6);
     assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0);
     assert_eq!(fixture.status().state, LinkState::Live);
 }
 
 #[test]
 fn unresponsive_peer_is_a_stall() {
-    let log_a = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+    let shard_log = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
     // The peer never sent a mark, so it is unknown whether there is anything to read.
     assert_eq!(count_reconnects(&fixture.advance_clock(9_900, false)), 0);
     assert_eq!(count_reconnects(&fixture.advance_clock(100, false)), 1);
@@ -453,8 +476,8 @@ fn unresponsive_peer_is_a_stall() {
 
 #[test]
 fn unanswered_fetch_is_a_stall() {
-    let (log_a, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 200, 10));
-    let mut fixture = Fixture::connected(&[(&log_a, 9), (&log_b, 0)]);
+    let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 200, 10));
+    let mut fixture = Fixture::connected(&[(&shard_log, 9), (&log_b, 0)]);
     fixture.step(LinkInput::Mark(shard(1), source_mark(200)));
     // Shard 1 keeps making progress, while the fetch of shard 0, which may have nothing to read, is never answered.
     let mut reconnect_count = 0;
@@ -474,8 +497,8 @@ fn unanswered_fetch_is_a_stall() {
 
 #[test]
 fn doubles_stall_timeout_after_each_stall() {
-    let log_a = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+    let shard_log = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
     fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     for timeout_ms in [10_000, 20_000, 40_000, 80_000, 160_000, 160_000] {
         assert_eq!(count_reconnects(&fixture.advance_clock(timeout_ms - 100, true)), 0);
@@ -483,8 +506,8 @@ fn doubles_stall_timeout_after_each_stall() {
         fixture.step(LinkInput::Disconnected);
         fixture.step(LinkInput::Connected);
     }
-    fixture.receive_frames(&log_a[5..9]);
-    fixture.report_mirror(&log_a, 9, 9);
+    fixture.receive_frames(&shard_log[5..9]);
+    fixture.report_mirror(&shard_log, 9, 9);
     fixture.advance_clock(100, true);
     fixture.step(LinkInput::Mark(shard(0), source_mark(12)));
     assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
@@ -528,8 +551,8 @@ fn busy_shard_does_not_block_large_message_of_another() {
 
 #[test]
 fn stops_fetch_when_mirror_faults() {
-    let log_a = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+    let shard_log = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
     fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     let fault = ShardFault {
         shard: shard(0),
@@ -537,49 +560,52 @@ fn stops_fetch_when_mirror_faults() {
         reason: FaultReason::ChainDiffers,
         message: "it does".into(),
     };
-    let out = fixture.step(LinkInput::MirrorChanged(
+    let effects = fixture.step(LinkInput::MirrorChanged(
         shard(0),
-        MirrorState { fault: Some(fault), ..mirror_state(&log_a, 5, 5) },
+        MirrorState { fault: Some(fault), ..mirror_state(&shard_log, 5, 5) },
     ));
-    assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Stop(stopped) if *stopped == shard(0))));
+    assert!(effects.iter().any(|effect| matches!(effect, LinkEffect::Stop(stopped) if *stopped == shard(0))));
     assert_eq!(fixture.status().state, LinkState::Faulted);
 }
 
 #[test]
 fn repaired_source_clears_fault_without_new_frames() {
-    let log_a = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&log_a, 9)]);
+    let shard_log = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&shard_log, 9)]);
     fixture.reject(shard(0), RejectReason::Damaged);
     assert_eq!(fixture.status().state, LinkState::Faulted);
-    assert_eq!(fetches(&fixture.advance_clock(10_100, true)), [(shard(0), 10, chain_hash_at(&log_a, 9))]);
+    assert_eq!(
+        fetch_requests(&fixture.advance_clock(10_100, true)),
+        [(shard(0), 10, chain_hash_at(&shard_log, 9))]
+    );
     fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     assert_eq!(fixture.status().state, LinkState::Live);
 }
 
 #[test]
 fn clock_jumping_back_does_not_delay_timers() {
-    let (log_a, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&log_a, 5), (&log_b, 5)]);
+    let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
+    let mut fixture = Fixture::connected(&[(&shard_log, 5), (&log_b, 5)]);
     fixture.reject(shard(0), RejectReason::Behind);
     fixture.step(LinkInput::Mark(shard(1), source_mark(9)));
     fixture.now_ms -= 600_000;
-    let out = fixture.advance_clock(100, true);
-    assert_eq!(fetches(&out), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
-    assert!(out.iter().any(|e| matches!(e, LinkEffect::Ping)));
+    let effects = fixture.advance_clock(100, true);
+    assert_eq!(fetch_requests(&effects), [(shard(0), 6, chain_hash_at(&shard_log, 5))]);
+    assert!(effects.iter().any(|e| matches!(e, LinkEffect::Ping)));
     assert_eq!(count_reconnects(&fixture.advance_clock(10_000, true)), 1, "the watchdog watches on");
 }
 
 #[test]
-fn reports_backlog_relative_to_source_mark() {
-    let (log_a, log_b) = (build_log(shard(0), 1, 20, 10), build_log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&log_a, 10), (&log_b, 5)]);
+fn reports_backlog_relative_to_source_position() {
+    let (shard_log, log_b) = (build_log(shard(0), 1, 20, 10), build_log(shard(1), 1, 9, 10));
+    let mut fixture = Fixture::connected(&[(&shard_log, 10), (&log_b, 5)]);
     fixture.now_ms = 50_000;
     fixture.step(LinkInput::Mark(shard(0), source_mark(18)));
     fixture.step(LinkInput::Mark(shard(1), source_mark(5)));
     let status = fixture.status();
     assert_eq!((status.lag_events, status.lag_bytes), (80, 800));
-    // The oldest missing frame follows frame 10 and was reported by a mark with HLC 18, which gives the only known
-    // age.
+    // The only known timestamp for the oldest missing frame (frame 11) is HLC 18, from the source position that first
+    // included it.
     assert_eq!(status.oldest_missing_age, Some(Duration::from_millis(50_000 - 18)));
     fixture.step(LinkInput::Mark(shard(0), source_mark(20)));
     assert_eq!(
@@ -587,8 +613,8 @@ fn reports_backlog_relative_to_source_mark() {
         Some(Duration::from_millis(50_000 - 18)),
         "what was missing then is missing still"
     );
-    fixture.receive_frames(&log_a[10..20]);
-    fixture.report_mirror(&log_a, 20, 19);
+    fixture.receive_frames(&shard_log[10..20]);
+    fixture.report_mirror(&shard_log, 20, 19);
     assert_eq!(
         (fixture.status().lag_events, fixture.status().lag_bytes),
         (10, 100),
@@ -601,7 +627,7 @@ fn reports_backlog_relative_to_source_mark() {
     );
     fixture.step(LinkInput::Disconnected);
     assert_eq!(fixture.status().lag_events, 10, "what is known stays known");
-    fixture.report_mirror(&log_a, 20, 20);
+    fixture.report_mirror(&shard_log, 20, 20);
     let status = fixture.status();
     assert_eq!(
         (status.lag_events, status.lag_bytes, status.oldest_missing_age),
@@ -612,8 +638,8 @@ fn reports_backlog_relative_to_source_mark() {
 #[test]
 fn measures_round_trip_time() {
     let mut fixture = Fixture::connected(&[]);
-    let out = fixture.advance_clock(1_000, false);
-    assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Ping)));
+    let effects = fixture.advance_clock(1_000, false);
+    assert!(effects.iter().any(|effect| matches!(effect, LinkEffect::Ping)));
     assert_eq!(fixture.status().round_trip, None);
     fixture.step(LinkInput::Pong(Duration::from_micros(930)));
     assert_eq!(fixture.status().round_trip, Some(Duration::from_micros(930)));
@@ -621,21 +647,22 @@ fn measures_round_trip_time() {
 
 #[test]
 fn new_leadership_refetches_from_log_end() {
-    let log_a = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&log_a, 0)]);
-    fixture.step(LinkInput::Frames { shard: shard(0), frames: log_a[..4].to_vec() });
+    let shard_log = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&shard_log, 0)]);
+    fixture.step(LinkInput::Frames { shard: shard(0), frames: shard_log[..4].to_vec() });
     // Another node becomes leader before the frames are durable, and then the local node is re-elected.
-    let follower_state = MirrorState { leader_epoch: None, is_follower: true, ..mirror_state(&log_a, 4, 2) };
-    let out = fixture.step(LinkInput::MirrorChanged(shard(0), follower_state));
-    assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Stop(_))));
+    let follower_state =
+        MirrorState { leader_epoch: None, is_follower: true, ..mirror_state(&shard_log, 4, 2) };
+    let effects = fixture.step(LinkInput::MirrorChanged(shard(0), follower_state));
+    assert!(effects.iter().any(|effect| matches!(effect, LinkEffect::Stop(_))));
     assert_eq!(fixture.status().state, LinkState::Live, "what another node mirrors is not waited for");
     let epoch = EPOCH.next().next();
-    let out = fixture.step(LinkInput::MirrorChanged(
+    let effects = fixture.step(LinkInput::MirrorChanged(
         shard(0),
-        MirrorState { leader_epoch: Some(epoch), ..mirror_state(&log_a, 3, 3) },
+        MirrorState { leader_epoch: Some(epoch), ..mirror_state(&shard_log, 3, 3) },
     ));
-    assert_eq!(fetches(&out), [(shard(0), 4, chain_hash_at(&log_a, 3))]);
-    let report = durable_reports(&out)[0].1;
+    assert_eq!(fetch_requests(&effects), [(shard(0), 4, chain_hash_at(&shard_log, 3))]);
+    let report = durable_reports(&effects)[0].1;
     assert_eq!(
         (report.incarnation_and_epoch.1, report.seq),
         (epoch, Seq(3)),
@@ -648,11 +675,11 @@ fn new_leadership_refetches_from_log_end() {
 #[test]
 fn stays_with_source_behind_on_past_incarnation() {
     for is_past_incarnation in [true, false] {
-        let log_a = build_log(shard(0), 1, 5, 10);
+        let shard_log = build_log(shard(0), 1, 5, 10);
         let mut fixture = Fixture::new();
         fixture.step(LinkInput::MirrorChanged(
             shard(0),
-            MirrorState { is_past_incarnation, ..mirror_state(&log_a, 5, 5) },
+            MirrorState { is_past_incarnation, ..mirror_state(&shard_log, 5, 5) },
         ));
         fixture.step(LinkInput::Connected);
         fixture.reject(shard(0), RejectReason::Behind);
@@ -682,42 +709,42 @@ fn stays_with_source_behind_on_past_incarnation() {
 }
 
 #[test]
-fn lag_is_known_only_while_source_is_level_with_origin() {
-    let log_a = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
-    let lag = |fixture: &Fixture| (fixture.status().is_lag_known, fixture.status().lag_events);
-    assert_eq!(lag(&fixture), (false, 0), "the source has sent nothing yet");
+fn lag_is_known_only_while_source_has_caught_up_with_origin() {
+    let shard_log = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+    let lag_status = |fixture: &Fixture| (fixture.status().is_lag_known, fixture.status().lag_events);
+    assert_eq!(lag_status(&fixture), (false, 0), "the source has sent nothing yet");
     fixture.step(LinkInput::Mark(shard(0), source_mark(7)));
-    assert_eq!(lag(&fixture), (true, 20));
-    fixture.report_mirror(&log_a, 7, 7);
-    assert_eq!(lag(&fixture), (true, 0));
-    // This mark comes from a lagging relay, or from a node cut off from its peers.
+    assert_eq!(lag_status(&fixture), (true, 20));
+    fixture.report_mirror(&shard_log, 7, 7);
+    assert_eq!(lag_status(&fixture), (true, 0));
+    // An incomplete position report comes from a lagging relay, or from a node cut off from its peers.
     fixture.step(LinkInput::Mark(shard(0), SourceMark { is_complete: false, ..source_mark(7) }));
-    assert_eq!(lag(&fixture), (false, 0));
+    assert_eq!(lag_status(&fixture), (false, 0));
     fixture.step(LinkInput::Mark(shard(0), source_mark(7)));
     fixture.advance_clock(2_900, false);
-    assert_eq!(lag(&fixture), (true, 0));
+    assert_eq!(lag_status(&fixture), (true, 0));
     fixture.advance_clock(100, false);
-    assert_eq!(lag(&fixture), (false, 0), "it is silent");
+    assert_eq!(lag_status(&fixture), (false, 0), "it is silent");
     fixture.step(LinkInput::Pong(Duration::from_millis(1)));
-    assert_eq!(lag(&fixture), (true, 0));
+    assert_eq!(lag_status(&fixture), (true, 0));
     fixture.reject(shard(0), RejectReason::Behind);
-    assert_eq!(lag(&fixture), (false, 0), "it has lost some");
+    assert_eq!(lag_status(&fixture), (false, 0), "it has lost some");
     fixture.step(LinkInput::Disconnected);
     fixture.step(LinkInput::Connected);
-    assert_eq!(lag(&fixture), (false, 0), "it may have more by now");
+    assert_eq!(lag_status(&fixture), (false, 0), "it may have more by now");
     fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
-    assert_eq!(lag(&fixture), (true, 20));
-    // A faulted shard is no longer fetched and gets no more marks.
+    assert_eq!(lag_status(&fixture), (true, 20));
+    // A faulted shard is no longer fetched, so the source stops reporting its position.
     fixture.reject(shard(0), RejectReason::ChainDiffers);
-    assert_eq!(lag(&fixture), (false, 20));
+    assert_eq!(lag_status(&fixture), (false, 20));
 }
 
 #[test]
 fn lag_age_is_independent_of_origin_clock() {
-    let log_a = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(shard(0), 1, 9, 10);
     for origin_time_ms in [0, 5_000_000] {
-        let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+        let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
         fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
         fixture.advance_clock(1_000, true);
         fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
@@ -731,7 +758,7 @@ fn lag_age_is_independent_of_origin_clock() {
     }
     // A frame that predates the link is aged by its own timestamp, unless that is impossible.
     for (written_at_ms, expected_age_ms) in [(400_000, Some(602_000)), (5_000_000, None)] {
-        let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+        let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
         fixture
             .step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(written_at_ms << 16), ..source_mark(6) }));
         fixture.advance_clock(2_000, true);

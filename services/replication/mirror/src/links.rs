@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::connections::Connections;
+use crate::connections::LinkConnections;
 use crate::gap_fill::{DroppedFramesHandler, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{LinkConfig, MirrorState};
@@ -115,7 +115,7 @@ impl Links {
             clock: self.clock.clone(),
             peer_validator: self.peer_validator.clone(),
             sources: SourceSelector::new(region.clone(), self.nodes.clone(), start_index),
-            connections: Connections::new(self.config, self.identity.node),
+            connections: LinkConnections::new(self.config, self.identity.node),
             status,
             gap_filler,
         };
@@ -187,11 +187,12 @@ fn spawn_watcher(
     is_placed_elsewhere: IsPlacedElsewhere,
     mirror_updates: mpsc::Sender<(ShardHandle, MirrorState)>,
 ) -> JoinHandle<()> {
-    let mut watch = mirror.watch_progress();
+    let mut progress_rx = mirror.watch_progress();
     tokio::spawn(async move {
         loop {
             let is_elsewhere = is_placed_elsewhere(mirror.id);
-            let mut state = mirror_state(mirror.id, &watch.borrow_and_update().clone(), is_past_incarnation);
+            let mut state =
+                mirror_state(mirror.id, &progress_rx.borrow_and_update().clone(), is_past_incarnation);
             // A node without a replica counts as a follower, because another node mirrors the shard.
             state.is_follower |= is_elsewhere && state.leader_epoch.is_none();
             if mirror_updates.send((mirror.clone(), state)).await.is_err() {
@@ -203,7 +204,7 @@ fn spawn_watcher(
                 }
             };
             tokio::select! {
-                changed = watch.changed() => if changed.is_err() { return },
+                changed = progress_rx.changed() => if changed.is_err() { return },
                 () = placement_changed => {}
             }
         }
@@ -219,14 +220,17 @@ pub fn mirror_state(shard: ShardId, progress: &Progress, is_past_incarnation: bo
         reason: FaultReason::ChainDiffers,
         message: fault.to_string(),
     });
-    // Report damage only if the replica has frames and follows no leader, because otherwise it recovers by itself or
-    // may not be a replica at all.
-    let is_stuck = progress.is_damaged && progress.followed_leader.is_none() && progress.appended > Seq::ZERO;
-    let damage_fault = is_stuck.then(|| ShardFault {
+    // Report damage only if the replica has frames and follows no leader. A follower is repaired by its leader, and a
+    // node without frames may not be a replica at all.
+    let is_unrepairable =
+        progress.is_damaged && progress.followed_leader.is_none() && progress.appended > Seq::ZERO;
+    let damage_fault = is_unrepairable.then(|| ShardFault {
         shard,
         seq: progress.applied.next(),
         reason: FaultReason::CopyDamaged,
-        message: "cannot repair this node's damaged mirror: the shard has no known leader to fetch the data from".into(),
+        message:
+            "cannot repair this node's damaged mirror: the shard has no known leader to fetch the data from"
+                .into(),
     });
     MirrorState {
         appended_seq: progress.appended,

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-/// Bounds of the interval at which the origin is tried while frames come through a relay.
+/// Minimum interval between attempts to reach the origin directly while the link uses a relay.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(320);
 
@@ -22,7 +22,7 @@ impl OriginProbe {
         Self { retry_interval: MIN_RETRY_INTERVAL, awaiting_first_delivery: false }
     }
 
-    /// How long to wait before the origin is tried.
+    /// How long to wait before the next attempt to reach the origin directly.
     pub fn retry_interval(&self) -> Duration {
         self.retry_interval
     }
@@ -60,13 +60,13 @@ mod tests {
     #[test]
     fn backs_off_while_direct_connection_delivers_nothing() {
         let mut probe = OriginProbe::new();
-        let mut intervals = Vec::new();
+        let mut retry_intervals = Vec::new();
         for _ in 0..9 {
-            intervals.push(probe.retry_interval().as_secs());
+            retry_intervals.push(probe.retry_interval().as_secs());
             probe.start_trial();
             assert!(probe.on_lost(), "back to the relay");
         }
-        assert_eq!(intervals, [5, 10, 20, 40, 80, 160, 320, 320, 320]);
+        assert_eq!(retry_intervals, [5, 10, 20, 40, 80, 160, 320, 320, 320]);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The per-shard messages of a link other than frames: marks and rejections.
+//! The per-shard messages of a link other than frames: the source's position reports (marks) and its rejections of
+//! fetches.
 
 use meridian_shard::ShardTotals;
 use meridian_types::{Hlc, Seq};

@@ -26,7 +26,7 @@ const CREDIT_BYTES: u64 = 1024 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A source that sends nothing for this long is abandoned.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bounds of the backoff after a pass in which no node could help.
+/// Minimum backoff after a repair pass in which no node supplied the damaged frames.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
@@ -111,13 +111,16 @@ impl Repairer {
     /// Repairs the damaged range containing `seq`, or its first part. Returns the seq after the repaired frames.
     async fn repair(&mut self, shard: ShardId, seq: Seq) -> Result<Seq, String> {
         let reader = self.shard_host.reader();
-        let read = tokio::task::spawn_blocking(move || {
+        let range_lookup = tokio::task::spawn_blocking(move || {
             let range = reader.damaged_range(shard, seq)?;
-            let is_intact = range.as_ref().is_some_and(|range| reader.recheck(range));
+            let is_intact = range.as_ref().is_some_and(|range| reader.recheck_range(range));
             Ok::<_, ReadError>(range.map(|range| (range, is_intact)))
         });
-        let read = read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        let (range, is_intact) = read.ok_or_else(|| format!("cannot check the log for damage: frame {seq} is not in the shard's index"))?;
+        let range_lookup =
+            range_lookup.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        let (range, is_intact) = range_lookup.ok_or_else(|| {
+            format!("cannot check the log for damage: frame {seq} is not in the shard's index")
+        })?;
         let (first, last) = (range.first_seq, range.last_seq);
         if is_intact {
             tracing::debug!(%shard, %first, %last, "checked a part of the log that could not be verified at startup; no damage was found");
@@ -182,10 +185,10 @@ async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Resu
             message.map_err(|status| status.to_string())?.ok_or("the node closed the connection")?;
         match message.response {
             Some(In::Frames(message)) => {
-                let bytes = message.frames.len() as u64;
+                let received_bytes = message.frames.len() as u64;
                 let frames =
                     split_frames(message.frames, message.count).map_err(|error| error.to_string())?;
-                session.send(Out::Credit(v1::LinkCredit { bytes }));
+                session.send(Out::Credit(v1::LinkCredit { bytes: received_bytes }));
                 for frame in frames {
                     // Skip frames that were still in flight from an earlier fetch.
                     if frame.header.shard_id() != range.shard || frame.header.seq != expected_seq {
@@ -206,8 +209,11 @@ async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Resu
             Some(In::Mark(mark))
                 if is_shard(mark.shard.as_ref(), range.shard) && mark.committed_seq < range.last_seq.0 =>
             {
-                return Err(format!("the node does not have all the data needed for the repair: its replica of the shard \
-                 ends at frame {}", mark.committed_seq));
+                return Err(format!(
+                    "the node does not have all the data needed for the repair: its replica of the shard \
+                 ends at frame {}",
+                    mark.committed_seq
+                ));
             }
             _ => {}
         }

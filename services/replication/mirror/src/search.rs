@@ -68,7 +68,8 @@ impl MissingFrames {
 #[derive(Debug)]
 pub(crate) struct FrameSearch {
     checkpoint: Frame,
-    /// The earliest-ending checkpoint that covers the next frame. Other nodes may have the frames after it.
+    /// Of the checkpoints (placeholders for deleted frames) that cover the next frame, the one that ends first. Other
+    /// nodes may have the frames after it.
     shortest_checkpoint: Frame,
     sources: Vec<Source>,
     /// The nodes still to be queried for the next frame.
@@ -135,13 +136,13 @@ impl FrameSearch {
 
     /// Records the outcome of querying a node.
     pub fn record_outcome(&mut self, source: Source, outcome: QueryOutcome) {
-        let range = match &outcome {
+        let missing_range = match &outcome {
             QueryOutcome::Dropped(checkpoint) => Some(MissingRange::Dropped(checkpoint.clone())),
             QueryOutcome::NotFound => Some(MissingRange::From(self.requested_seq)),
             QueryOutcome::Delivered | QueryOutcome::Unreachable => None,
         };
-        match range {
-            Some(range) => self.missing_frames.0.insert(source.node, range),
+        match missing_range {
+            Some(missing_range) => self.missing_frames.0.insert(source.node, missing_range),
             None => self.missing_frames.0.remove(&source.node),
         };
         self.apply_outcome(source, outcome);
@@ -207,20 +208,21 @@ mod tests {
     fn search_for(
         (first_seq, last_seq): (u64, u64),
         nodes: &[(&str, NodeContents)],
-        missing: &mut MissingFrames,
+        missing_frames: &mut MissingFrames,
     ) -> (BTreeSet<u64>, usize, Vec<SkippedRange>) {
         let source = |index: usize| Source {
             region: RegionName::new(nodes[index].0).unwrap(),
             node: NodeId(index as u32),
         };
         let sources = (0..nodes.len()).map(source).collect();
-        let mut search = FrameSearch::new(checkpoint(first_seq, last_seq), sources, std::mem::take(missing));
+        let mut search =
+            FrameSearch::new(checkpoint(first_seq, last_seq), sources, std::mem::take(missing_frames));
         let (mut received_seqs, mut next_seq, mut skipped_ranges) = (BTreeSet::new(), first_seq, Vec::new());
-        let mut queries: BTreeMap<u64, usize> = BTreeMap::new();
+        let mut query_counts: BTreeMap<u64, usize> = BTreeMap::new();
         while let Some(step) = search.next_step(Seq(next_seq)) {
             match step {
                 SearchStep::Query(source) => {
-                    *queries.entry(next_seq).or_default() += 1;
+                    *query_counts.entry(next_seq).or_default() += 1;
                     let outcome = match nodes[source.node.0 as usize].1 {
                         NodeContents::Unreachable => QueryOutcome::Unreachable,
                         NodeContents::Nothing => QueryOutcome::NotFound,
@@ -258,11 +260,11 @@ mod tests {
             }
         }
         assert!(
-            queries.values().all(|query_count| *query_count <= nodes.len()),
-            "each node is queried once per frame: {queries:?}"
+            query_counts.values().all(|query_count| *query_count <= nodes.len()),
+            "each node is queried once per frame: {query_counts:?}"
         );
-        *missing = search.into_missing();
-        (received_seqs, queries.values().sum(), skipped_ranges)
+        *missing_frames = search.into_missing();
+        (received_seqs, query_counts.values().sum(), skipped_ranges)
     }
 
     #[test]
@@ -273,12 +275,12 @@ mod tests {
             ("sa", NodeContents::AllBut(1, 100)),
         ]);
         assert_eq!((received_seqs.len(), skipped_ranges), (100, vec![]), "one has all");
-        let (received_seqs, queries, skipped_ranges) = search(&[
+        let (received_seqs, query_counts, skipped_ranges) = search(&[
             ("eu", NodeContents::AllBut(1, 100)),
             ("eu", NodeContents::Nothing),
             ("ap", NodeContents::Unreachable),
         ]);
-        assert_eq!((received_seqs.len(), queries), (0, 3));
+        assert_eq!((received_seqs.len(), query_counts), (0, 3));
         assert_eq!(skipped_ranges, [(1, 100, vec!["ap".to_owned()])]);
         assert_eq!(search(&[]).2, [(1, 100, vec![])], "there is nobody else");
     }
@@ -291,8 +293,8 @@ mod tests {
             ("ap", NodeContents::Unreachable),
         ]);
         assert_eq!(skipped_ranges, [(40, 60, vec![])], "another node of that region has answered");
-        let expected: BTreeSet<u64> = (1..40).chain(61..=100).collect();
-        assert_eq!(received_seqs, expected);
+        let expected_seqs: BTreeSet<u64> = (1..40).chain(61..=100).collect();
+        assert_eq!(received_seqs, expected_seqs);
     }
 
     #[test]
@@ -302,19 +304,20 @@ mod tests {
             ("ap", NodeContents::Nothing),
             ("sa", NodeContents::Unreachable),
         ];
-        let missing = &mut MissingFrames::default();
+        let missing_frames = &mut MissingFrames::default();
         let unreachable_regions = || vec!["sa".to_owned()];
-        let (_, queries, skipped_ranges) = search_for((1, 10), &nodes, missing);
-        assert_eq!((queries, skipped_ranges), (3, vec![(1, 10, unreachable_regions())]));
+        let (_, query_counts, skipped_ranges) = search_for((1, 10), &nodes, missing_frames);
+        assert_eq!((query_counts, skipped_ranges), (3, vec![(1, 10, unreachable_regions())]));
         // The link delivers one frame between checkpoints. Only the unreachable node is queried again.
         for first_seq in [12, 22, 32] {
-            let (_, queries, skipped_ranges) = search_for((first_seq, first_seq + 8), &nodes, missing);
+            let (_, query_counts, skipped_ranges) =
+                search_for((first_seq, first_seq + 8), &nodes, missing_frames);
             assert_eq!(
-                (queries, skipped_ranges),
+                (query_counts, skipped_ranges),
                 (1, vec![(first_seq, first_seq + 8, unreachable_regions())])
             );
         }
-        let (received_seqs, _, skipped_ranges) = search_for((55, 70), &nodes, missing);
+        let (received_seqs, _, skipped_ranges) = search_for((55, 70), &nodes, missing_frames);
         assert_eq!(
             skipped_ranges,
             [(55, 60, unreachable_regions())],

@@ -22,7 +22,7 @@ use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::protocol::{RejectReason, SourceMark};
 use crate::{DurableMark, DurableMarks, Feed, FeedEffect, FeedInput, join_frames};
 
-/// How often changed marks are sent. Every tenth time, all marks are sent.
+/// How often changed shard positions are sent to the mirror. Every tenth time, unchanged ones are sent too.
 const MARK_INTERVAL: Duration = Duration::from_millis(100);
 /// Requests are not read while this many responses are queued for a peer.
 const MAX_PENDING_RESPONSES: usize = 64;
@@ -138,11 +138,11 @@ struct FeedSession {
     feed: Feed,
     watchers: HashMap<ShardId, AbortHandle>,
     inbox_sender: mpsc::Sender<FeedInput>,
-    /// Responses waiting to be sent. The queue stays small, because inputs that could add frames wait until it is
-    /// empty.
+    /// Responses waiting to be sent. The queue stays small, because inputs that could produce more frames are processed
+    /// only when it is empty.
     pending_responses: VecDeque<Out>,
-    /// Results of reads served from memory. They are processed only when `pending_responses` is empty, or else the
-    /// whole credit's worth of frames would be queued at once.
+    /// Results of reads served from memory. They are processed only when `pending_responses` is empty, so that frames
+    /// are not queued up to the full credit limit at once.
     cached_reads: VecDeque<FeedInput>,
     /// Cloned by each read in flight, to count them.
     read_guard: Arc<()>,
@@ -214,13 +214,18 @@ impl FeedSession {
             In::Hello(_) => return Err(ApiError::new(Reason::InvalidArgument, "received a second Hello")),
             In::Fetch(fetch) => {
                 let shard = parse_shard(fetch.shard.as_ref())?;
-                let chain: [u8; 16] = fetch.chain_before[..]
+                let chain_hash_bytes: [u8; 16] = fetch.chain_before[..]
                     .try_into()
                     .map_err(|_| ApiError::new(Reason::InvalidArgument, "chain_before must have 16 bytes"))?;
                 let from = Seq(fetch.from_seq.max(1));
                 let handle = self.host.get(shard);
                 if fetch.through_seq > 0 {
-                    self.fetch_range(shard, from..=Seq(fetch.through_seq), ChainHash(chain), handle);
+                    self.fetch_range(
+                        shard,
+                        from..=Seq(fetch.through_seq),
+                        ChainHash(chain_hash_bytes),
+                        handle,
+                    );
                     return Ok(());
                 }
                 // Ignore a local replica that has left the replica set, because it gets no new frames.
@@ -232,8 +237,8 @@ impl FeedSession {
                 let fetch = move |mark| FeedInput::Fetch {
                     shard,
                     from,
-                    through: None,
-                    prev_chain_hash: ChainHash(chain),
+                    through_seq: None,
+                    prev_chain_hash: ChainHash(chain_hash_bytes),
                     mark,
                 };
                 match (handle, mark) {
@@ -255,7 +260,8 @@ impl FeedSession {
                 let totals = ShardTotals { events: mark.events, bytes: mark.bytes };
                 let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
                 if self.host.get(shard).is_none() {
-                    // Ignore unknown shards, of which a peer could invent any number.
+                    // Ignore reports for unknown shards, so that a peer cannot make this node store an unbounded
+                    // number of them.
                     return Ok(());
                 }
                 let mark = DurableMark { seq: Seq(mark.seq), totals, incarnation_and_epoch };
@@ -268,8 +274,8 @@ impl FeedSession {
         Ok(())
     }
 
-    /// Serves a bounded fetch, as used for repairs. Applied frames stay valid wherever the shard is placed now, so the
-    /// shard is not watched and [`FeedSession::reject_moved_shards`] ignores it.
+    /// Serves a fetch of a fixed seq range, as used for repairs. Applied frames stay valid even if the replica has
+    /// moved, so the shard is not watched and [`FeedSession::reject_moved_shards`] ignores it.
     fn fetch_range(
         &mut self,
         shard: ShardId,
@@ -280,17 +286,18 @@ impl FeedSession {
         self.unwatch_shard(shard);
         let mark = handle.map(|handle| current_mark(&handle, &self.host));
         let mark = mark.map(|mark| SourceMark { is_origin_leader: false, ..mark });
-        let (from, through) = (*seq_range.start(), Some(*seq_range.end()));
-        self.step(FeedInput::Fetch { shard, from, through, prev_chain_hash, mark });
+        let (from, through_seq) = (*seq_range.start(), Some(*seq_range.end()));
+        self.step(FeedInput::Fetch { shard, from, through_seq, prev_chain_hash, mark });
     }
 
-    /// Confirms this node's leadership with a majority before reporting the serious fault that a mirror is ahead of the
-    /// leader. Without confirmation, the node may have been deposed and reports only that it is behind.
+    /// Confirms this node's leadership with a majority before reporting that a mirror is ahead of the leader, which is
+    /// a serious fault. If the confirmation fails, this node may have been deposed, so it reports only that it is
+    /// behind.
     fn confirm_leadership(
         &self,
         handle: ShardHandle,
         mark: SourceMark,
-        mirror_end: Seq,
+        mirror_end_seq: Seq,
         fetch: impl FnOnce(Option<SourceMark>) -> FeedInput + Send + 'static,
     ) {
         let (inputs, read_guard) = (self.inbox_sender.clone(), self.read_guard.clone());
@@ -298,21 +305,21 @@ impl FeedSession {
             let confirmation =
                 tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, handle.read_committed_mark()).await;
             let is_origin_leader =
-                matches!(confirmation, Ok(Ok(committed_seq)) if committed_seq < mirror_end);
+                matches!(confirmation, Ok(Ok(committed_seq)) if committed_seq < mirror_end_seq);
             let _ = inputs.send(fetch(Some(SourceMark { is_origin_leader, ..mark }))).await;
             drop(read_guard);
         });
     }
 
-    /// Forwards a shard's new marks to the feed, coalescing them while the inbox is full.
+    /// Forwards each change of a shard's position to the feed, coalescing changes while the inbox is full.
     fn watch_shard(&mut self, handle: ShardHandle) {
         let shard = handle.id;
         let (inputs, host) = (self.inbox_sender.clone(), self.host.clone());
-        let mut watch = handle.watch_progress();
+        let mut progress_rx = handle.watch_progress();
         let watcher = tokio::spawn(async move {
             let mut last_sent_mark = None;
-            while watch.changed().await.is_ok() {
-                let mark = mark_from_progress(&watch.borrow_and_update().clone(), shard, &host);
+            while progress_rx.changed().await.is_ok() {
+                let mark = mark_from_progress(&progress_rx.borrow_and_update().clone(), shard, &host);
                 if last_sent_mark == Some(mark) {
                     continue;
                 }
@@ -356,16 +363,16 @@ impl FeedSession {
             FeedEffect::LookUp { shard, fetch_id, seq } => {
                 let mirror_chain_hash = self.feed.prev_chain_hash(shard);
                 self.spawn_read(move |reader| {
-                    let chain = match reader.chain_hash_at(shard, seq) {
+                    let chain_hash = match reader.chain_hash_at(shard, seq) {
                         // If this node has dropped the frame, trust the mirror's chain hash, because a mirror stores
                         // only committed frames.
                         Ok(None) => reader
                             .is_dropped(shard, seq)
                             .map(|is_dropped| mirror_chain_hash.filter(|_| is_dropped)),
-                        chain => chain,
+                        chain_hash => chain_hash,
                     };
-                    let chain = chain.map_err(|error| error.to_string());
-                    FeedInput::LookedUp { shard, fetch_id, chain }
+                    let chain_hash = chain_hash.map_err(|error| error.to_string());
+                    FeedInput::LookedUp { shard, fetch_id, chain_hash }
                 });
             }
             FeedEffect::Read { shard, fetch_id, from, max_bytes } => {
@@ -400,8 +407,9 @@ impl FeedSession {
                 is_all: Some(self.region_peers.is_up_to_date(shard)),
             })),
             FeedEffect::Reject { shard, reason, last_seq, message } => {
-                let is_elsewhere = reason == RejectReason::UnknownShard;
-                let holders = if is_elsewhere { self.region_peers.replica_nodes(shard) } else { Vec::new() };
+                let is_unknown_shard = reason == RejectReason::UnknownShard;
+                let holders =
+                    if is_unknown_shard { self.region_peers.replica_nodes(shard) } else { Vec::new() };
                 let reason = match reason {
                     RejectReason::ChainDiffers => v1::shard_refused::Reason::ChainDiffers,
                     RejectReason::OriginShorter => v1::shard_refused::Reason::OriginShorter,
@@ -442,8 +450,9 @@ impl FeedSession {
 }
 
 fn parse_shard(shard: Option<&v1::ShardRef>) -> Result<ShardId, ApiError> {
-    let shard = shard
-        .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "invalid replication request: it does not specify a shard"))?;
+    let shard = shard.ok_or_else(|| {
+        ApiError::new(Reason::InvalidArgument, "invalid replication request: it does not specify a shard")
+    })?;
     Ok(ShardId::try_from(shard)?)
 }
 
@@ -457,7 +466,7 @@ fn mark_from_progress(progress: &Progress, shard: ShardId, host: &ShardHost) -> 
         totals: progress.totals,
         hlc: progress.hlc,
         is_origin_leader: shard.origin == host.local_origin() && progress.is_ready,
-        // Filled in when the mark is sent, because a node cut off from its peers produces no progress update.
+        // Set when the position is sent, because a node that gets cut off from its peers produces no progress update.
         is_complete: false,
     }
 }

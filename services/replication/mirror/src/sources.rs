@@ -32,8 +32,8 @@ impl SourceSelector {
         Self { origin_region, nodes, direct_cursor: start_index, relay_cursor: 0, consecutive_failures: 0 }
     }
 
-    /// Returns the next node to dial, or `None` if none is known. Cycles through the origin's nodes; after a lost
-    /// connection and a failure on each of them, every second pick is a relay.
+    /// Returns the next node to dial, or `None` if none is known. Cycles through the origin's nodes. Once a connection
+    /// is lost and every origin node has failed, alternates between relays and origin nodes.
     pub fn next_source(&mut self) -> Option<Source> {
         let (origin_nodes, relays): (Vec<_>, Vec<_>) =
             (self.nodes)().into_iter().partition(|source| self.is_direct(source));

@@ -25,7 +25,7 @@ impl StallClock {
     }
 
     /// Updates a shard's wait state. While a shard awaits frames, progress of any shard on the same connection restarts
-    /// its wait, because they share the bandwidth.
+    /// the wait, because the shards share the bandwidth.
     pub fn observe(
         &mut self,
         shard: ShardId,
@@ -45,7 +45,8 @@ impl StallClock {
         }
     }
 
-    /// Adds to the total once a shard has waited for `threshold`, counting from the start of the wait.
+    /// Adds the longest current wait to the stalled time, counted from its start, once that wait has reached
+    /// `threshold`.
     pub fn accumulate(&mut self, threshold: Duration, now: Timestamp) {
         self.counted_until = self.counted_until.min(now);
         let Some(&wait_start) = self.waiting_since.values().min() else { return };

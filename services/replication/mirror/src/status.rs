@@ -7,8 +7,8 @@ use meridian_types::{RegionName, Seq, ShardId};
 /// The overall state of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LinkState {
-    /// The link is disconnected, in its handshake, or waiting for the source's marks. The backlog is the last known
-    /// one.
+    /// The link is disconnected, in its handshake, or waiting for the source to report its positions. The reported lag
+    /// is the last known value.
     #[default]
     Connecting,
     /// Frames flow, or there is nothing to read.
@@ -28,7 +28,8 @@ pub enum FaultReason {
     OriginShorter,
     /// The source is damaged at this position, and may be repaired.
     Damaged,
-    /// The mirror has lost the end of its log, and accepts nothing until it follows or leads again.
+    /// This region's replica has lost the end of its log, and accepts no frames until it follows a leader or leads
+    /// again.
     CopyDamaged,
 }
 
@@ -36,7 +37,7 @@ impl FaultReason {
     pub const ALL: &'static [Self] =
         &[Self::ChainDiffers, Self::OriginShorter, Self::Damaged, Self::CopyDamaged];
 
-    /// Describes the fault for the manual.
+    /// Returns the description of the fault that the documentation shows.
     pub const fn description(self) -> &'static str {
         match self {
             Self::ChainDiffers => "The mirror and its origin have different events at the same position.",
@@ -118,7 +119,7 @@ pub struct LinkStatus {
     pub extra_connections: u32,
 }
 
-/// Events missing for less than this count as in flight rather than as a backlog.
+/// Events that have been missing for less than this time count as in flight, not as a backlog.
 const MAX_IN_FLIGHT_AGE: Duration = Duration::from_secs(1);
 
 impl LinkStatus {
@@ -146,12 +147,12 @@ mod tests {
         let relayed_status = LinkStatus { relay_region: RegionName::new("ap").ok(), ..direct_status.clone() };
         let lagging_status =
             LinkStatus { oldest_missing_age: Some(MAX_IN_FLIGHT_AGE), ..direct_status.clone() };
-        let unknown_age = LinkStatus { oldest_missing_age: None, ..direct_status.clone() };
+        let unknown_age_status = LinkStatus { oldest_missing_age: None, ..direct_status.clone() };
         assert!(
             ![
                 relayed_status,
                 lagging_status,
-                unknown_age,
+                unknown_age_status,
                 LinkStatus { is_lag_known: false, ..direct_status }
             ]
             .iter()

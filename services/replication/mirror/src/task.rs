@@ -1,4 +1,4 @@
-//! The task that drives a link. It executes the effects of [`Connections`] and chooses the node for the main
+//! The task that drives a link. It executes the effects of [`LinkConnections`] and chooses the node for the main
 //! connection.
 
 use std::collections::{HashMap, VecDeque};
@@ -19,7 +19,7 @@ use tonic::Status;
 use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
-use crate::connections::{ConnectionId, Connections, ConnectionsEffect, ConnectionsInput};
+use crate::connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, LinkConnections};
 use crate::gap_fill::{GapFillWorkers, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{LinkEffect, LinkInput, MirrorState};
@@ -36,8 +36,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(3);
 /// Frame payloads smaller than this are copied out of the receive buffer.
 const COPY_THRESHOLD_BYTES: usize = 64 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shorter than [`CONNECT_TIMEOUT`], because shards wait for the extra connection and could be fetched from another
-/// node.
+/// Connect timeout of an additional connection. It is shorter than [`CONNECT_TIMEOUT`], because the waiting shards
+/// could be fetched from another node.
 const EXTRA_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Caps the list of replica nodes accepted from a peer. No shard has this many replicas.
 const MAX_REPORTED_REPLICAS: usize = 64;
@@ -48,7 +48,7 @@ type MainDial = BoxFuture<'static, Result<Session, String>>;
 /// A pending dial of an extra connection, tagged with its node and attempt number.
 type ExtraDial = BoxFuture<'static, (NodeId, u64, Result<Session, String>)>;
 
-/// The sending half of a connection.
+/// The request channel of a connection, and the node that it leads to.
 struct ConnectionSender {
     source: Source,
     requests: mpsc::UnboundedSender<v1::LinkRequest>,
@@ -78,7 +78,7 @@ pub(crate) struct LinkContext {
     pub clock: Arc<dyn Clock>,
     pub peer_validator: PeerValidator,
     pub sources: SourceSelector,
-    pub connections: Connections,
+    pub connections: LinkConnections,
     pub status: watch::Sender<LinkStatus>,
     /// Fetches frames that the source has dropped from other nodes.
     pub gap_filler: Option<Arc<GapFiller>>,
@@ -114,7 +114,7 @@ impl LinkTask {
         let mut extra_dials: FuturesUnordered<ExtraDial> = FuturesUnordered::new();
         loop {
             let mut effects = Vec::new();
-            let mut disconnect = None;
+            let mut disconnect_reason = None;
             let clock = self.context.clock.clone();
             tokio::select! {
                 Some((mirror, state)) = mirror_updates.recv() => {
@@ -168,8 +168,8 @@ impl LinkTask {
                     if let Ok(session) = dial_result {
                         tracing::debug!(region = %self.context.region, "renewed the connection to the remote region");
                         self.close(ConnectionId::Main);
-                        let disconnect = ConnectionsInput::Lost(ConnectionId::Main);
-                        self.context.connections.step(disconnect, clock.now(), &mut effects);
+                        let disconnect_reason = ConnectionsInput::Lost(ConnectionId::Main);
+                        self.context.connections.step(disconnect_reason, clock.now(), &mut effects);
                         self.on_connected(ConnectionId::Main, session, &mut effects);
                     }
                 }
@@ -199,7 +199,7 @@ impl LinkTask {
                     };
                     match (id, reason) {
                         (_, None) => {}
-                        (ConnectionId::Main, reason) => disconnect = reason,
+                        (ConnectionId::Main, reason) => disconnect_reason = reason,
                         (ConnectionId::Extra(node), Some(reason)) => {
                             tracing::info!(region = %self.context.region, %node, reason, "lost an extra connection to the remote region");
                             self.close(id);
@@ -209,9 +209,9 @@ impl LinkTask {
                 }
             }
             if let Some(reason) = self.execute(effects, &mut extra_dials).await {
-                disconnect = Some(reason);
+                disconnect_reason = Some(reason);
             }
-            if let Some(reason) = disconnect {
+            if let Some(reason) = disconnect_reason {
                 tracing::warn!(region = %self.context.region, reason, "lost the mirroring connection to the remote region; reconnecting");
                 self.close(ConnectionId::Main);
                 let now = clock.now();
@@ -245,19 +245,19 @@ impl LinkTask {
         self.responses.remove(&id);
     }
 
-    /// Closes the main connection and all others through a relay, now that the origin is reachable.
+    /// Closes the main connection and every other connection to a relay node, now that the origin is reachable.
     fn leave_relay(&mut self, effects: &mut Vec<ConnectionsEffect>) {
         let now = self.context.clock.now();
         self.origin_probe.start_trial();
         self.close(ConnectionId::Main);
         self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, effects);
-        let open_extras = self.senders.iter().filter_map(|(id, outbound)| match id {
+        let open_extra_connections = self.senders.iter().filter_map(|(id, outbound)| match id {
             ConnectionId::Extra(node) => Some((*node, &outbound.source)),
             ConnectionId::Main => None,
         });
-        let all_extras =
-            open_extras.chain(self.pending_dials.iter().map(|(node, (_, source))| (*node, source)));
-        let relay_nodes: Vec<NodeId> = all_extras
+        let all_extra_connections = open_extra_connections
+            .chain(self.pending_dials.iter().map(|(node, (_, source))| (*node, source)));
+        let relay_nodes: Vec<NodeId> = all_extra_connections
             .filter(|(_, source)| !self.context.sources.is_direct(source))
             .map(|(node, _)| node)
             .collect();
@@ -332,7 +332,8 @@ impl LinkTask {
         effects: &mut Vec<ConnectionsEffect>,
     ) -> Result<(), String> {
         let parse_shard = |shard: Option<&v1::ShardRef>| {
-            let shard = shard.ok_or("the remote region sent a mirroring message that does not specify a shard")?;
+            let shard =
+                shard.ok_or("the remote region sent a mirroring message that does not specify a shard")?;
             ShardId::try_from(shard).map_err(|error| error.to_string())
         };
         let input = match response {
@@ -341,11 +342,14 @@ impl LinkTask {
                 let shard = parse_shard(message.shard.as_ref())?;
                 // Copy small payloads, because a slice would keep the whole shared receive buffer alive while the
                 // frames are cached in the log's tail.
-                let bytes = message.frames;
-                let bytes =
-                    if bytes.len() < COPY_THRESHOLD_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes };
+                let frame_bytes = message.frames;
+                let frame_bytes = if frame_bytes.len() < COPY_THRESHOLD_BYTES {
+                    Bytes::copy_from_slice(&frame_bytes)
+                } else {
+                    frame_bytes
+                };
                 // A message corrupted in transit is discarded, and fetched again on a new connection.
-                let frames = split_frames(bytes, message.count).map_err(|error| error.to_string())?;
+                let frames = split_frames(frame_bytes, message.count).map_err(|error| error.to_string())?;
                 if id == ConnectionId::Main {
                     // Reset the backoff only after a valid message, so that a peer sending only bad ones is not
                     // redialled ten times per second.
@@ -357,7 +361,7 @@ impl LinkTask {
                 let shard = parse_shard(mark.shard.as_ref())?;
                 let totals = ShardTotals { events: mark.events, bytes: mark.bytes };
                 let (seq, hlc) = (Seq(mark.committed_seq), Hlc(mark.hlc));
-                // Version 0.1.0 omits the flag. A node of the origin usually has everything.
+                // Version 0.1.0 omits this flag. Assume then that only a node in the origin region has all frames.
                 let is_complete = mark.is_all.unwrap_or_else(|| self.is_direct(id));
                 LinkInput::Mark(shard, SourceMark { seq, totals, hlc, is_origin_leader: false, is_complete })
             }
@@ -423,14 +427,14 @@ impl LinkTask {
                     if let Some(attempt) = self.dial_extra(node, max_jitter) {
                         extra_dials.push(attempt);
                     } else {
-                        let mut follow_ups = Vec::new();
+                        let mut follow_up_effects = Vec::new();
                         let disconnect_reason = ConnectionsInput::Lost(ConnectionId::Extra(node));
                         self.context.connections.step(
                             disconnect_reason,
                             self.context.clock.now(),
-                            &mut follow_ups,
+                            &mut follow_up_effects,
                         );
-                        effects.extend(follow_ups);
+                        effects.extend(follow_up_effects);
                     }
                     continue;
                 }
@@ -454,19 +458,20 @@ impl LinkTask {
                 }
                 LinkEffect::Reconnect => {
                     // Do not return yet, because the effects for the other connections must still be executed.
-                    disconnect_reason =
-                        Some("mirroring made no progress although the remote region has events to send".to_owned());
+                    disconnect_reason = Some(
+                        "mirroring made no progress although the remote region has events to send".to_owned(),
+                    );
                     continue;
                 }
-                LinkEffect::Fetch { shard, from_seq, chain_before } => Out::Fetch(v1::FetchShard {
+                LinkEffect::Fetch { shard, from_seq, prev_chain_hash } => Out::Fetch(v1::FetchShard {
                     shard: Some(shard.into()),
                     from_seq: from_seq.0,
-                    chain_before: chain_before.0.to_vec().into(),
+                    chain_before: prev_chain_hash.0.to_vec().into(),
                     through_seq: 0,
                 }),
                 LinkEffect::Credit(bytes) => Out::Credit(v1::LinkCredit { bytes }),
                 LinkEffect::Withdraw(bytes) => Out::Withdraw(v1::LinkCredit { bytes }),
-                // Only the origin tracks durable marks, so relays are not told.
+                // Only the origin tracks how far mirrors are durable, so do not report to a relay.
                 LinkEffect::Durable(..) if !self.is_direct(id) => continue,
                 LinkEffect::Durable(shard, mark) => Out::Durable(v1::DurableMark {
                     shard: Some(shard.into()),

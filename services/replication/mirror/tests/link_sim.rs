@@ -30,8 +30,12 @@ fn mirror_is_prefix_of_origin_and_catches_up() {
             coverage.mirrored_frames > seed_count * 20 && coverage.stale_events > seed_count,
             "{coverage:?}"
         );
-        let crashes_and_cuts =
-            [coverage.source_crashes, coverage.sink_crashes, coverage.connection_cuts, coverage.black_holes];
+        let crashes_and_cuts = [
+            coverage.source_crashes,
+            coverage.mirror_crashes,
+            coverage.connection_cuts,
+            coverage.black_holes,
+        ];
         let other_faults = [coverage.clock_jumps, coverage.lost_reads, coverage.stalls];
         assert!(
             crashes_and_cuts.into_iter().chain(other_faults).all(|occurrences| occurrences > seed_count / 10),
@@ -65,9 +69,9 @@ fn diverged_origin_faults_mirror_without_appending() {
     }
     println!("{coverage:?}");
     if seed_count > 1 {
-        assert_eq!(coverage.chain_differs + coverage.origin_shorter, seed_count);
+        assert_eq!(coverage.divergence_faults + coverage.origin_shorter_faults, seed_count);
         assert!(
-            coverage.chain_differs > seed_count / 10 && coverage.origin_shorter > seed_count / 10,
+            coverage.divergence_faults > seed_count / 10 && coverage.origin_shorter_faults > seed_count / 10,
             "{coverage:?}"
         );
     }

@@ -24,7 +24,7 @@ use crate::region::{Region, RegionConfig};
 const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// A learner that lags by at most this many frames counts as caught up.
 const CAUGHT_UP_LAG_FRAMES: u64 = 1024;
-/// How long a new leader of the placement group waits to apply everything that its predecessor acknowledged.
+/// How long a new leader of the placement Raft group waits to apply every change that the previous leader acknowledged.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The background task that sends heartbeats and runs the placement driver.
@@ -36,7 +36,7 @@ pub struct RegionAgent {
     next_heartbeat_at: Instant,
     /// The shards that the region should have, as last reported to the driver.
     desired_shards: Vec<ShardId>,
-    /// Each node's last heartbeat and its arrival time, used if this node becomes the driver.
+    /// Each node's last heartbeat and its arrival time. They seed the placement driver if this node starts to run it.
     last_heartbeats: BTreeMap<NodeId, (Heartbeat, Timestamp)>,
 }
 
@@ -129,7 +129,9 @@ impl RegionAgent {
                     self.driver =
                         Some(DriverRunner::new(region, self.desired_shards.clone(), last_heartbeats, now));
                 }
-                Err(error) => tracing::debug!(%error, "cannot start managing shard placement: the placement Raft group is not ready yet"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot start managing shard placement: the placement Raft group is not ready yet")
+                }
             }
         }
     }

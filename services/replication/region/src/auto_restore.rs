@@ -32,7 +32,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Restores the region whenever that becomes necessary. Never returns.
 pub async fn run_auto_restore(
     region: RegionName,
-    peers: Region,
+    region_handle: Region,
     placement: PlacementHandle,
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
@@ -51,7 +51,7 @@ pub async fn run_auto_restore(
         let replaced_nodes = catalog.state().replaced_nodes(&region);
         down_since.retain(|node, _| replaced_nodes.contains(node));
         for node in &replaced_nodes {
-            if peers.is_live(*node) {
+            if region_handle.is_live(*node) {
                 down_since.remove(node);
             } else {
                 down_since.entry(*node).or_insert_with(Instant::now);
@@ -84,15 +84,17 @@ async fn try_restore_region(
 ) -> Result<(), String> {
     let state = catalog.state();
     let remaining_nodes = state.remaining_nodes(region);
-    let queries = remaining_nodes.iter().map(|node| placement.quorum_status_of(*node, NODE_RESPONSE_TIMEOUT));
+    let status_queries =
+        remaining_nodes.iter().map(|node| placement.quorum_status_of(*node, NODE_RESPONSE_TIMEOUT));
     let mut statuses = BTreeMap::new();
-    let mut non_members = BTreeSet::new();
-    for (node, group_status) in remaining_nodes.iter().zip(join_all(queries).await) {
-        // Give up if a node does not respond, because it may belong to a surviving majority.
+    let mut non_member_nodes = BTreeSet::new();
+    for (node, group_status) in remaining_nodes.iter().zip(join_all(status_queries).await) {
+        // Abandon this restore attempt if a node does not respond, because that node may belong to a surviving
+        // majority.
         let group_status = group_status
             .ok_or_else(|| format!("node {node} did not report its placement state; start that node"))?;
         if group_status.voter_sets.is_empty() {
-            non_members.insert(*node);
+            non_member_nodes.insert(*node);
         }
         statuses.insert(*node, group_status);
     }
@@ -100,7 +102,7 @@ async fn try_restore_region(
     let restore =
         restore.ok_or("a restore is not needed: a majority of the region's voters still have their disks; start those nodes")?;
     tracing::warn!("most of the region's voting nodes have new disks; restoring the region automatically");
-    execute_restore(restore, &non_members, catalog, clock).await
+    execute_restore(restore, &non_member_nodes, catalog, clock).await
 }
 
 /// Restores the region if the placement group has a majority but some shards' replica sets do not. Runs only on the
@@ -122,14 +124,17 @@ async fn try_restore_shards(
     let Some(restore) = required_shard_restore(&state, region, &placement.state(), lost_nodes) else {
         return Ok(());
     };
-    tracing::warn!(nodes = listed(&restore.voters), "most of a shard's replicas have new disks; restoring the region automatically");
+    tracing::warn!(
+        nodes = listed(&restore.voters),
+        "most of a shard's replicas have new disks; restoring the region automatically"
+    );
     execute_restore(restore, &BTreeSet::new(), catalog, clock).await
 }
 
 /// Surveys the surviving data and proposes the restore.
 async fn execute_restore(
     restore: RestoreRegion,
-    non_members: &BTreeSet<NodeId>,
+    non_member_nodes: &BTreeSet<NodeId>,
     catalog: &CatalogHandle,
     clock: &dyn Clock,
 ) -> Result<(), String> {
@@ -142,7 +147,7 @@ async fn execute_restore(
     }
     let state = catalog.state();
     let (past_incarnations, unreachable_nodes) =
-        survey_surviving_data(&state, &restore, non_members, NODE_RESPONSE_TIMEOUT).await;
+        survey_surviving_data(&state, &restore, non_member_nodes, NODE_RESPONSE_TIMEOUT).await;
     if !unreachable_nodes.is_empty() {
         return Err(format!(
             "nodes {} are unreachable and may have events that no other node has; start those nodes, or \
@@ -165,10 +170,10 @@ async fn execute_restore(
 pub async fn survey_surviving_data(
     state: &Catalog,
     restore: &RestoreRegion,
-    non_members: &BTreeSet<NodeId>,
+    non_member_nodes: &BTreeSet<NodeId>,
     timeout: Duration,
 ) -> (Vec<PastIncarnation>, Vec<NodeId>) {
-    let candidates = state.nodes_to_query(restore, non_members);
+    let candidates = state.nodes_to_query(restore, non_member_nodes);
     let responses =
         join_all(candidates.iter().map(|node| query_node_shards(state.cluster(), node, timeout))).await;
     let mut unreachable_nodes = Vec::new();
@@ -182,8 +187,8 @@ pub async fn survey_surviving_data(
     (summarise_past_shards(state, restore, &reports), unreachable_nodes)
 }
 
-/// Returns one of `suspects` that is still alive, and a witness node that can reach it. Asking all other nodes makes
-/// the result independent of the suspect's advertised address and of who reported it lost.
+/// Returns one of `suspects` that is still alive, and a node that can reach it. All other nodes probe the suspects, so
+/// the result depends neither on a suspect's advertised address nor on who reported it lost.
 pub async fn find_live_suspect(
     catalog: &CatalogHandle,
     suspects: impl IntoIterator<Item = NodeId>,
@@ -237,17 +242,19 @@ async fn list_shards_at(
     node: NodeId,
     address: &str,
 ) -> Result<v1::ListShardsResponse, String> {
-    let describe = |error: &dyn std::error::Error| error.to_string();
-    let endpoint = Endpoint::from_shared(address.to_owned()).map_err(|error| describe(&error))?;
-    let channel = endpoint.connect().await.map_err(|error| describe(&error))?;
+    let error_to_string = |error: &dyn std::error::Error| error.to_string();
+    let endpoint = Endpoint::from_shared(address.to_owned()).map_err(|error| error_to_string(&error))?;
+    let channel = endpoint.connect().await.map_err(|error| error_to_string(&error))?;
     let mut request = Request::new(v1::ListShardsRequest { durable: true });
     let cluster = cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
-    for (key, value) in [(NODE_METADATA_KEY, node.0.to_string()), (CLUSTER_METADATA_KEY, cluster)] {
-        let value = value.try_into().map_err(|_| format!("invalid header {key}"))?;
-        request.metadata_mut().insert(key, value);
+    for (key, header_value) in [(NODE_METADATA_KEY, node.0.to_string()), (CLUSTER_METADATA_KEY, cluster)] {
+        let header_value = header_value.try_into().map_err(|_| format!("invalid header {key}"))?;
+        request.metadata_mut().insert(key, header_value);
     }
-    let response =
-        ClusterServiceClient::new(channel).list_shards(request).await.map_err(|error| describe(&error))?;
+    let response = ClusterServiceClient::new(channel)
+        .list_shards(request)
+        .await
+        .map_err(|error| error_to_string(&error))?;
     // Ignore the response if the address leads to another node.
     let response = Some(response.into_inner()).filter(|response| response.node == node.0);
     response.ok_or_else(|| format!("{address} points to a different node"))
@@ -303,7 +310,7 @@ mod tests {
             lost_nodes: vec![],
             past_incarnations: vec![],
         };
-        let report = |node: u32, shards: &[(u32, u32, u64)]| v1::ListShardsResponse {
+        let build_report = |node: u32, shards: &[(u32, u32, u64)]| v1::ListShardsResponse {
             node,
             shards: shards
                 .iter()
@@ -316,26 +323,28 @@ mod tests {
                 .collect(),
             ..v1::ListShardsResponse::default()
         };
-        let lost = RestoreRegion { voters: vec![NodeId(2)], lost_nodes: vec![NodeId(2)], ..restore(1) };
-        let add_third = register_node(3);
-        catalog.apply(Command::new(Timestamp(2), Change::RestoreRegion(lost))).unwrap();
-        catalog.apply(Command::new(Timestamp(3), add_third)).unwrap();
+        let first_restore =
+            RestoreRegion { voters: vec![NodeId(2)], lost_nodes: vec![NodeId(2)], ..restore(1) };
+        let register_node_3 = register_node(3);
+        catalog.apply(Command::new(Timestamp(2), Change::RestoreRegion(first_restore))).unwrap();
+        catalog.apply(Command::new(Timestamp(3), register_node_3)).unwrap();
         let entries = [
-            report(1, &[(1, 0, 99), (2, 0, 5), (2, 2, 1), (3, 0, 4)]),
-            report(3, &[(2, 0, 4), (2, 2, 7), (2, 9, 9)]),
-            report(7, &[(1, 1, 3), (2, 0, 6)]),
+            build_report(1, &[(1, 0, 99), (2, 0, 5), (2, 2, 1), (3, 0, 4)]),
+            build_report(3, &[(2, 0, 4), (2, 2, 7), (2, 9, 9)]),
+            build_report(7, &[(1, 1, 3), (2, 0, 6)]),
         ];
-        let past = summarise_past_shards(&catalog, &restore(2), &entries);
-        let highest_seqs = |past: &PastIncarnation| {
-            let entries = (0..3).filter_map(|no| past.highest_seq(no)).collect::<Vec<_>>();
-            (past.origin.incarnation.0, entries)
+        let past_incarnations = summarise_past_shards(&catalog, &restore(2), &entries);
+        let highest_seqs = |past_incarnations: &PastIncarnation| {
+            let entries = (0..3).filter_map(|no| past_incarnations.highest_seq(no)).collect::<Vec<_>>();
+            (past_incarnations.origin.incarnation.0, entries)
         };
         assert_eq!(
-            past.iter().map(highest_seqs).collect::<Vec<_>>(),
+            past_incarnations.iter().map(highest_seqs).collect::<Vec<_>>(),
             [(1, vec![Seq(99), Seq(3), Seq(0)]), (2, vec![Seq(6), Seq(0), Seq(7)])],
             "of all that is over"
         );
-        let seqs_on_node = |node: u32, index: usize| past[index].node_seqs.get(&NodeId(node)).cloned();
+        let seqs_on_node =
+            |node: u32, index: usize| past_incarnations[index].node_seqs.get(&NodeId(node)).cloned();
         assert_eq!(seqs_on_node(1, 0), Some(vec![Seq(99), Seq(0), Seq(0)]));
         assert_eq!(
             (seqs_on_node(3, 0), seqs_on_node(7, 1)),

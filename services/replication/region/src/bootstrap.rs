@@ -49,7 +49,7 @@ pub struct ClusterPlan {
     pub founders: Vec<Founder>,
     /// Whether this node may take part in bootstrapping a cluster.
     pub allow_founding: bool,
-    /// How long the lowest founder listens for an existing cluster before it bootstraps one.
+    /// How long the founder with the lowest id listens for an existing cluster before it bootstraps one.
     pub founding_delay: Duration,
     /// Replicas per shard, used if this node bootstraps its region's placement.
     pub replication_factor: u8,
@@ -139,12 +139,17 @@ pub fn build_peer_validator(catalog: CatalogHandle, allow_founding: bool) -> Pee
         let state = catalog.state();
         if state.cluster().is_none() {
             // Before the bootstrap, founders accept each other. The genesis then records their disks.
-            return bootstrap_veto(peer.identity.cluster, allow_founding, &catalog).map_or(Ok(()), |veto| {
-                Err(ApiError::new(
-                    Reason::NotReady,
-                    format!("the remote node has no catalog and will not bootstrap a cluster: {veto}"),
-                ))
-            });
+            return bootstrap_veto(peer.identity.cluster, allow_founding, &catalog).map_or(
+                Ok(()),
+                |veto_reason| {
+                    Err(ApiError::new(
+                        Reason::NotReady,
+                        format!(
+                            "the remote node has no catalog and will not bootstrap a cluster: {veto_reason}"
+                        ),
+                    ))
+                },
+            );
         }
         let id = &peer.identity;
         if state.is_removed(id.node) || state.is_removed_disk(id.disk) {
@@ -186,7 +191,7 @@ pub async fn join_cluster(
     placement: &PlacementHandle,
     peers: &Arc<dyn PeerChannels>,
     clock: &dyn Clock,
-    report: impl Fn(String),
+    report_status: impl Fn(String),
 ) -> Result<(), BootstrapError> {
     let mut last_logged_at: BTreeMap<String, Instant> = BTreeMap::new();
     let mut should_log = |message: &str| {
@@ -196,8 +201,8 @@ pub async fn join_cluster(
     };
     let is_founder = plan.founders.iter().any(|founder| founder.id == local.node);
     let lowest_founder = plan.founders.iter().map(|founder| founder.id).min().unwrap_or(local.node);
-    let start = Instant::now();
-    let mut veto = None;
+    let started_at = Instant::now();
+    let mut veto_reason = None;
     let mut round_trips_checked = false;
     let mut state_changes = catalog.watch_applied();
     let state = loop {
@@ -211,21 +216,22 @@ pub async fn join_cluster(
         if state.node(local.node).is_some() {
             break state;
         }
-        // Check the delay before greeting, so that the other founders' responses date from after the whole delay.
-        let has_listened = start.elapsed() >= plan.founding_delay;
-        let outcome = greet_founders(plan, local, peers).await?;
+        // Check `founding_delay` before contacting the other founders, so that their responses are from after the
+        // whole delay.
+        let founding_delay_elapsed = started_at.elapsed() >= plan.founding_delay;
+        let greeting_outcome = greet_founders(plan, local, peers).await?;
         let may_bootstrap = is_founder && state.cluster().is_none();
-        if matches!(outcome, GreetingOutcome::AllConnected(_))
+        if matches!(greeting_outcome, GreetingOutcome::AllConnected(_))
             && state.cluster().is_none()
             && !std::mem::replace(&mut round_trips_checked, true)
         {
             check_round_trips(plan, local, peers).await?;
         }
-        veto = veto.or_else(|| bootstrap_veto(local.cluster, plan.allow_founding, catalog));
-        // Check the placement group too, because nodes of release 0.2.0 do not announce themselves and their placement
-        // group elects a leader much sooner than their catalog.
-        veto = veto.or_else(|| bootstrap_veto(local.cluster, plan.allow_founding, placement));
-        report(match (&outcome, &veto) {
+        veto_reason = veto_reason.or_else(|| bootstrap_veto(local.cluster, plan.allow_founding, catalog));
+        // Check the placement Raft group too. Nodes of release 0.2.0 do not announce an existing cluster, and their
+        // placement group elects a leader much sooner than their catalog group.
+        veto_reason = veto_reason.or_else(|| bootstrap_veto(local.cluster, plan.allow_founding, placement));
+        report_status(match (&greeting_outcome, &veto_reason) {
             (GreetingOutcome::NotAdmitted, _) => "waiting to be admitted with `meridian node add`".to_owned(),
             _ if !may_bootstrap => "waiting to be admitted and to receive the catalog".to_owned(),
             (_, Some(_)) => {
@@ -244,7 +250,7 @@ pub async fn join_cluster(
                 )
             }
         });
-        let wait_message = match (outcome, &veto) {
+        let wait_message = match (greeting_outcome, &veto_reason) {
             (GreetingOutcome::NotAdmitted, _) => Some(format!(
                 "node {} is not a member of the cluster yet and is waiting to be admitted: {}",
                 local.node, plan.admission_command
@@ -252,9 +258,9 @@ pub async fn join_cluster(
             _ if !may_bootstrap => {
                 Some(format!("node {} is waiting to be admitted and to receive the catalog", local.node))
             }
-            (_, Some(veto)) => {
+            (_, Some(veto_reason)) => {
                 let message = format!(
-                    "node {} has no catalog and will not bootstrap a cluster: {veto}. This node serves \
+                    "node {} has no catalog and will not bootstrap a cluster: {veto_reason}. This node serves \
                      no requests. A node that lost its disk must rejoin as a new node: give it a new id, \
                      and admit it with `meridian node add --replaces {}`",
                     local.node, local.node
@@ -272,7 +278,7 @@ pub async fn join_cluster(
             (GreetingOutcome::AllConnected(_), None) if local.node != lowest_founder => Some(format!(
                 "all founders are connected: waiting for node {lowest_founder} to bootstrap the cluster"
             )),
-            (GreetingOutcome::AllConnected(_), None) if !has_listened => Some(
+            (GreetingOutcome::AllConnected(_), None) if !founding_delay_elapsed => Some(
                 "checking for an existing cluster before bootstrapping a new one (cluster.founding_delay)"
                     .to_owned(),
             ),
@@ -312,9 +318,11 @@ pub async fn join_cluster(
     }
 }
 
-/// Checks before serving that no peer reports this node as removed while it was down. Otherwise nodes removed together
-/// with their region could still form a majority and acknowledge writes that would be lost. As in
-/// [`wait_until_removed`], two reports are needed; until then the node takes part in the Raft groups but has no shards.
+/// Checks, before serving, that this node was not removed while it was down. Otherwise nodes removed together with
+/// their region could still form a majority and acknowledge writes that would be lost.
+///
+/// As in [`wait_until_removed`], removal needs two reports from peers. Between them the node takes part in the Raft
+/// groups but opens no shards.
 async fn check_not_removed(
     local: &NodeIdentity,
     catalog: &CatalogHandle,
@@ -328,7 +336,7 @@ async fn check_not_removed(
             let (local, peers) = (local.clone(), peers.clone());
             greetings.spawn(async move { (peer, greet(&local, &peers, peer).await) });
         }
-        let rejection = async {
+        let wait_for_rejection = async {
             while let Some(response) = greetings.join_next().await {
                 match response {
                     Ok((peer, Err(GreetError::Rejected(error)))) if error.reason == Reason::NodeRemoved => {
@@ -339,9 +347,9 @@ async fn check_not_removed(
             }
             None
         };
-        match tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, rejection).await.ok().flatten() {
+        match tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, wait_for_rejection).await.ok().flatten() {
             None if !removal_reported => return Ok(()),
-            // Removal is permanent, so keep waiting for a peer to confirm it.
+            // A peer has already reported the removal, which is permanent, so keep waiting for a second report.
             None => {}
             Some(error) if removal_reported => return Err(error),
             Some(error) => {
@@ -429,7 +437,7 @@ pub async fn wait_until_excluded(
 }
 
 /// Polls peers until two responses say that this node was removed, which may have happened while it was down. Waiting
-/// for the second keeps the node up while Raft may still need its vote for the removal.
+/// for a second response keeps the node up while Raft may still need its vote to commit the removal.
 async fn wait_until_removed(
     local: &NodeIdentity,
     catalog: &CatalogHandle,
@@ -451,8 +459,8 @@ async fn wait_until_removed(
                 }
                 true
             }
-            // Keep an earlier report, because removal is permanent and a peer that was also removed would not confirm
-            // it.
+            // Remember an earlier report of removal, because removal is permanent, and a peer that was itself removed
+            // would not confirm it.
             _ => removal_reported,
         };
     }
@@ -491,7 +499,7 @@ pub async fn join_region(
     placement: &PlacementHandle,
 ) -> Result<(), BootstrapError> {
     let mut state_changes = placement.watch_applied();
-    let start = Instant::now();
+    let started_at = Instant::now();
     while placement.state().region_info().is_none() {
         let state = catalog.state();
         let Some(region) = state.region_by_name(&local.region) else {
@@ -502,11 +510,11 @@ pub async fn join_region(
         };
         let nodes = region_founders(&state, region);
         let is_founder = nodes.iter().any(|node| node.node == local.node);
-        let is_lowest = is_founder && nodes.iter().all(|node| node.node >= local.node);
-        // The lowest founder gets a head start. The other founders bootstrap only after a grace period, so a lowest
-        // founder that starts late may find the group bootstrapped.
-        let mut is_bootstrapper = is_lowest;
-        if is_founder && !is_lowest && start.elapsed() >= LOWEST_FOUNDER_GRACE {
+        let is_lowest_founder = is_founder && nodes.iter().all(|node| node.node >= local.node);
+        // The founder with the lowest id goes first, and the others bootstrap only after a grace period. If it starts
+        // late, it may find the placement already bootstrapped.
+        let mut is_bootstrapper = is_lowest_founder;
+        if is_founder && !is_lowest_founder && started_at.elapsed() >= LOWEST_FOUNDER_GRACE {
             let region_peers =
                 || state.nodes().filter(|node| node.region == region.id && node.id != local.node);
             let queries =
@@ -550,8 +558,8 @@ fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<JoinRequest> {
     if region.founders.len() > nodes.len() { Vec::new() } else { nodes }
 }
 
-/// Whether a founder other than the lowest should bootstrap: no lower founder responds, and no responding node knows of
-/// a group.
+/// Whether a founder that does not have the lowest id should bootstrap the placement: no founder with a lower id
+/// responds, and no responding node knows of an existing placement group.
 fn should_bootstrap(
     local: NodeId,
     founders: &[JoinRequest],
@@ -573,9 +581,9 @@ fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapErr
         return Ok(());
     }
     let format_regions = |regions: &BTreeMap<RegionId, (RegionName, u16)>| {
-        let entries =
+        let region_descriptions =
             regions.iter().map(|(id, (name, shards))| format!("{id} = {name} with {shards} shards"));
-        entries.collect::<Vec<_>>().join(", ")
+        region_descriptions.collect::<Vec<_>>().join(", ")
     };
     Err(BootstrapError::CatalogMismatch(format!(
         "cluster.regions differs from the cluster's regions: the cluster was bootstrapped with {}, but \

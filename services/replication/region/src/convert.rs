@@ -7,7 +7,7 @@ use meridian_metadata::driver::{
 };
 use meridian_metadata::placement::ElectedLeader;
 use meridian_mirror::{join_frames, split_frames};
-use meridian_shard::{Ack, Election, KeyPartitioning, LogPoint, Message, Rejection, ReplicaSet};
+use meridian_shard::{Ack, Election, KeyPartitioning, LogPoint, Message, PublishRejection, ReplicaSet};
 use meridian_storage::ChainHash;
 use meridian_types::{
     Boot, Hlc, Lane, LeaderEpoch, LogEnd, LogEpoch, NodeId, Offset, ProducerEpoch, RegionName, Seq,
@@ -49,13 +49,13 @@ fn point_from_wire(probe: &v1::ReplicaProbe) -> Result<LogPoint, DecodeError> {
 pub(crate) fn replica_message_to_wire(shard: ShardId, message: &Message) -> v1::Word {
     use replica_word::Word;
     let (epoch, payload) = match message {
-        Message::Probe { epoch, attempt, point, in_doubt, is_trusted } => {
-            let (in_doubt, is_trusted) = (*in_doubt, *is_trusted);
+        Message::Probe { epoch, attempt, point, in_doubt, is_known_to_match } => {
+            let (in_doubt, is_known_to_match) = (*in_doubt, *is_known_to_match);
             (
                 epoch,
                 Word::Probe(v1::ReplicaProbe {
                     doubt: in_doubt,
-                    applied: is_trusted,
+                    applied: is_known_to_match,
                     ..probe_to_wire(*attempt, *point)
                 }),
             )
@@ -91,8 +91,8 @@ pub(crate) fn replica_message_from_wire(payload: v1::ReplicaWord) -> Result<(Sha
     let epoch = LeaderEpoch(payload.epoch);
     let message = match payload.word.ok_or_else(|| missing_field("content that this release supports"))? {
         Word::Probe(probe) => {
-            let v1::ReplicaProbe { attempt, doubt: in_doubt, applied: is_trusted, .. } = probe;
-            Message::Probe { epoch, attempt, point: point_from_wire(&probe)?, in_doubt, is_trusted }
+            let v1::ReplicaProbe { attempt, doubt: in_doubt, applied: is_known_to_match, .. } = probe;
+            Message::Probe { epoch, attempt, point: point_from_wire(&probe)?, in_doubt, is_known_to_match }
         }
         Word::Mismatch(probe) => {
             Message::Mismatch { epoch, attempt: probe.attempt, leader_point: point_from_wire(&probe)? }
@@ -178,12 +178,12 @@ pub(crate) fn fence_responses_to_wire(
         shard: Some(response.shard.into()),
         epoch: response.epoch.0,
         outcome: Some(match response.outcome {
-            FenceOutcome::Promised { end, unsure_from } => Outcome::Promised(v1::FencePromised {
-                log_epoch: end.epoch.0,
-                seq: end.seq.0,
-                unsure_from: unsure_from.map(|seq| seq.0),
+            FenceOutcome::Promised { log_end, damaged_from_seq } => Outcome::Promised(v1::FencePromised {
+                log_epoch: log_end.epoch.0,
+                seq: log_end.seq.0,
+                unsure_from: damaged_from_seq.map(|seq| seq.0),
             }),
-            FenceOutcome::Rejected { promised } => Outcome::Refused(promised.0),
+            FenceOutcome::Rejected { promised_epoch } => Outcome::Refused(promised_epoch.0),
         }),
     });
     v1::NodeFenced { node: node.0, boot: boot.0, answers: responses.collect() }
@@ -197,10 +197,12 @@ pub(crate) fn fence_responses_from_wire(fenced: &v1::NodeFenced) -> Result<Vec<F
             epoch: LeaderEpoch(response.epoch),
             outcome: match response.outcome.as_ref().ok_or_else(|| missing_field("outcome"))? {
                 Outcome::Promised(promised) => FenceOutcome::Promised {
-                    end: LogEnd { epoch: LogEpoch(promised.log_epoch), seq: Seq(promised.seq) },
-                    unsure_from: promised.unsure_from.map(Seq),
+                    log_end: LogEnd { epoch: LogEpoch(promised.log_epoch), seq: Seq(promised.seq) },
+                    damaged_from_seq: promised.unsure_from.map(Seq),
                 },
-                Outcome::Refused(promised) => FenceOutcome::Rejected { promised: LeaderEpoch(*promised) },
+                Outcome::Refused(promised) => {
+                    FenceOutcome::Rejected { promised_epoch: LeaderEpoch(*promised) }
+                }
             },
         })
     };
@@ -237,7 +239,7 @@ pub(crate) fn elections_from_wire(
     notice.elections.iter().map(election).collect()
 }
 
-/// Converts placement's election record into the form that a replica takes.
+/// Converts an election result from the placement state into the `Election` that a shard replica accepts.
 pub(crate) fn to_election(elected: ElectedLeader, version: SetVersion, members: Vec<NodeId>) -> Election {
     let ElectedLeader { epoch, node, boot } = elected;
     Election { epoch, leader: node, boot, replica_set: ReplicaSet { version, members } }
@@ -258,7 +260,10 @@ pub(crate) fn partitioning_from_wire(partitioning: v1::PartitionChoice) -> KeyPa
 }
 
 /// Encodes the result of a forwarded publish. `None` means that the leader's node is stopping.
-pub(crate) fn forward_result_to_wire(id: u64, response: Option<Result<Ack, Rejection>>) -> v1::ForwardAnswer {
+pub(crate) fn forward_result_to_wire(
+    id: u64,
+    response: Option<Result<Ack, PublishRejection>>,
+) -> v1::ForwardAnswer {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
     let reject = |code: Code, actual, expected| {
@@ -272,18 +277,18 @@ pub(crate) fn forward_result_to_wire(id: u64, response: Option<Result<Ack, Rejec
             hlc: ack.hlc.0,
             duplicate: ack.is_duplicate,
         }),
-        Some(Err(Rejection::NotLeader)) => reject(Code::NotLeader, 0, 0),
-        Some(Err(Rejection::ProducerFenced { received: actual, current })) => {
+        Some(Err(PublishRejection::NotLeader)) => reject(Code::NotLeader, 0, 0),
+        Some(Err(PublishRejection::ProducerFenced { received: actual, current })) => {
             reject(Code::ProducerFenced, i32::from(actual.0), i32::from(current.0))
         }
-        Some(Err(Rejection::ProducerExpired)) => reject(Code::ProducerExpired, 0, 0),
-        Some(Err(Rejection::OutOfSequence { received: actual, expected })) => {
+        Some(Err(PublishRejection::ProducerExpired)) => reject(Code::ProducerExpired, 0, 0),
+        Some(Err(PublishRejection::OutOfSequence { received: actual, expected })) => {
             reject(Code::OutOfSequence, actual, expected)
         }
-        Some(Err(Rejection::PartitionsChanged { partitions, is_next_in_sequence })) => {
+        Some(Err(PublishRejection::PartitionsChanged { partitions, is_next_in_sequence })) => {
             reject(Code::PartitionsChanged, i32::from(is_next_in_sequence), partitions as i32)
         }
-        Some(Err(Rejection::Damaged)) => reject(Code::Damaged, 0, 0),
+        Some(Err(PublishRejection::Damaged)) => reject(Code::Damaged, 0, 0),
         None => reject(Code::Stopped, 0, 0),
     };
     v1::ForwardAnswer { id, answer: Some(response) }
@@ -291,7 +296,7 @@ pub(crate) fn forward_result_to_wire(id: u64, response: Option<Result<Ack, Rejec
 
 /// The inverse of [`forward_result_to_wire`]. Returns `None` if the leader's node is stopping or the result is not
 /// recognised.
-pub(crate) fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Result<Ack, Rejection>> {
+pub(crate) fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Result<Ack, PublishRejection>> {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
     let epoch = |value: i32| ProducerEpoch(i16::try_from(value).unwrap_or(i16::MAX));
@@ -304,19 +309,20 @@ pub(crate) fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Re
             is_duplicate: ack.duplicate,
         })),
         Answer::Reject(reject) => Some(Err(match reject.code() {
-            Code::NotLeader => Rejection::NotLeader,
-            Code::ProducerFenced => {
-                Rejection::ProducerFenced { received: epoch(reject.got), current: epoch(reject.expected) }
-            }
-            Code::ProducerExpired => Rejection::ProducerExpired,
+            Code::NotLeader => PublishRejection::NotLeader,
+            Code::ProducerFenced => PublishRejection::ProducerFenced {
+                received: epoch(reject.got),
+                current: epoch(reject.expected),
+            },
+            Code::ProducerExpired => PublishRejection::ProducerExpired,
             Code::OutOfSequence => {
-                Rejection::OutOfSequence { received: reject.got, expected: reject.expected }
+                PublishRejection::OutOfSequence { received: reject.got, expected: reject.expected }
             }
-            Code::PartitionsChanged => Rejection::PartitionsChanged {
+            Code::PartitionsChanged => PublishRejection::PartitionsChanged {
                 partitions: reject.expected as u32,
                 is_next_in_sequence: reject.got != 0,
             },
-            Code::Damaged => Rejection::Damaged,
+            Code::Damaged => PublishRejection::Damaged,
             Code::Stopped | Code::Unspecified => return None,
         })),
     }

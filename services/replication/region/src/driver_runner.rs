@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_metadata::driver::{Config, Driver, Effect, Heartbeat, Input};
+use meridian_metadata::driver::{Config, Effect, Heartbeat, Input, PlacementDriver};
 use meridian_metadata::placement::{Command, Placement, PlacementChange, reply_from_bytes};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
@@ -21,7 +21,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Runs the placement driver for as long as this node leads the placement group.
 pub(crate) struct DriverRunner {
     region: Region,
-    driver: Driver,
+    driver: PlacementDriver,
 }
 
 impl DriverRunner {
@@ -41,7 +41,7 @@ impl DriverRunner {
             past_shard_holders: region.0.shard_catalog.past_shard_holders(),
             ..Config::default()
         };
-        let mut runner = Self { region, driver: Driver::new(config, now) };
+        let mut runner = Self { region, driver: PlacementDriver::new(config, now) };
         for (heartbeat, received_at) in heartbeats {
             runner.driver.seed_heartbeat(heartbeat, received_at);
         }
@@ -84,7 +84,7 @@ impl DriverRunner {
             Effect::Propose(changes) => drop(tokio::spawn(propose(region, changes))),
             Effect::Fence { node, epochs } if node == inner.identity.node => {
                 tokio::spawn(async move {
-                    let responses = elections::fence(&region, epochs).await;
+                    let responses = elections::promise_epochs(&region, epochs).await;
                     let (node, boot) = (region.0.identity.node, region.0.identity.boot_count);
                     let _ = region.0.agent_events.send(AgentEvent::Fenced { node, boot, responses });
                 });

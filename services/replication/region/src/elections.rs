@@ -18,7 +18,10 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Asks each shard to promise its epoch, and returns the responses that arrive in time.
-pub(crate) async fn fence(region: &Region, epochs: Vec<(ShardId, LeaderEpoch)>) -> Vec<FenceResponse> {
+pub(crate) async fn promise_epochs(
+    region: &Region,
+    epochs: Vec<(ShardId, LeaderEpoch)>,
+) -> Vec<FenceResponse> {
     let Some(host) = region.0.shard_host.get() else { return Vec::new() };
     let responses = epochs.into_iter().map(|(shard, epoch)| async move {
         let handle = host.get_or_open(shard).inspect_err(|error| log_open_error(shard, error)).ok()?;
@@ -28,10 +31,12 @@ pub(crate) async fn fence(region: &Region, epochs: Vec<(ShardId, LeaderEpoch)>) 
         }
         let response = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
         let outcome = match response {
-            ShardFenceResponse::Promised { end, doubt_from, .. } => {
-                FenceOutcome::Promised { end, unsure_from: doubt_from }
+            ShardFenceResponse::Promised { end: log_end, doubt_from, .. } => {
+                FenceOutcome::Promised { log_end, damaged_from_seq: doubt_from }
             }
-            ShardFenceResponse::Rejected { promised, .. } => FenceOutcome::Rejected { promised },
+            ShardFenceResponse::Rejected { promised: promised_epoch, .. } => {
+                FenceOutcome::Rejected { promised_epoch }
+            }
         };
         Some(FenceResponse { shard, epoch, outcome })
     });
@@ -50,10 +55,11 @@ pub(crate) async fn notify_elected(region: &Region, shard: ShardId, election: El
     }
 }
 
-/// Tells a damaged replica the latest epoch that placement has started, and then the elected leader. The replica needs
-/// this because it may have lost its promises for epochs that started before this process.
+/// Tells a damaged replica the shard's latest epoch according to placement, and then the elected leader. The damage may
+/// have erased the epoch promises that the replica made before this process started.
 async fn sync_damaged_replica(region: Region, handle: ShardHandle) {
-    // Fences and elections repeat until the replica responds, so let only one task query placement.
+    // Let only one task per shard query placement, because epoch requests and election results are resent until the
+    // replica responds.
     if !region.0.pending_epoch_reads.lock().insert(handle.id) {
         return;
     }
@@ -93,11 +99,11 @@ pub(crate) async fn sync_all_shards(region: &Region) {
         }
         let progress =
             region.0.shard_host.get().and_then(|host| host.get(shard)).map(|handle| handle.progress());
-        let is_current = progress.is_some_and(|progress| {
+        let is_replica_current = progress.is_some_and(|progress| {
             let current_epoch = progress.leader_epoch.or(progress.followed_leader.map(|(_, epoch)| epoch));
             current_epoch == Some(elected.epoch) || progress.promised_epoch > elected.epoch
         });
-        if !is_current {
+        if !is_replica_current {
             notify_elected(region, shard, to_election(elected, row.version, row.members.clone())).await;
         }
     }
@@ -106,11 +112,11 @@ pub(crate) async fn sync_all_shards(region: &Region) {
 /// Tells a replica that it was removed from its shard. Its unapplied frames would otherwise be retained forever.
 async fn notify_removed(region: &Region, shard: ShardId, latest_epoch: LeaderEpoch) {
     let handle = region.0.shard_host.get().and_then(|host| host.get(shard));
-    let has_unapplied = |handle: &ShardHandle| {
+    let has_unapplied_frames = |handle: &ShardHandle| {
         let progress = handle.progress();
         progress.applied < progress.appended
     };
-    if let Some(handle) = handle.filter(has_unapplied) {
+    if let Some(handle) = handle.filter(has_unapplied_frames) {
         handle.notify_removed(latest_epoch).await;
     }
 }

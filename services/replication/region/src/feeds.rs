@@ -61,11 +61,11 @@ impl FollowerFeed {
     /// Sends frames until the leadership or the connection ends. The follower then requests frames again, which starts
     /// a new feed.
     async fn run(mut self) {
-        let mut watch = self.shard.watch_progress();
+        let mut progress_rx = self.shard.watch_progress();
         let mut connection_generation = None;
         let mut sent_committed_seq = Seq::ZERO;
         loop {
-            let progress = watch.borrow_and_update().clone();
+            let progress = progress_rx.borrow_and_update().clone();
             if progress.leader_epoch.is_none_or(|epoch| epoch < self.epoch)
                 && progress.promised_epoch > self.epoch
             {
@@ -97,14 +97,15 @@ impl FollowerFeed {
             match message {
                 Some(message) => {
                     sent_committed_seq = committed;
-                    let encoded = replica_message_to_wire(self.shard.id, &message);
-                    connection_generation = self.connection.send_bulk(encoded, connection_generation).await;
+                    let wire_message = replica_message_to_wire(self.shard.id, &message);
+                    connection_generation =
+                        self.connection.send_bulk(wire_message, connection_generation).await;
                     if connection_generation.is_none() {
                         return;
                     }
                 }
                 None => {
-                    if watch.changed().await.is_err() {
+                    if progress_rx.changed().await.is_err() {
                         return;
                     }
                 }

@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use meridian_shard::{Ack, Rejection};
+use meridian_shard::{Ack, PublishRejection};
 use meridian_types::{Boot, NodeId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// The number of low bits of a forward ID that count publishes within one boot. The high bits are the boot number.
+/// Number of low bits in a forwarded publish's ID that hold a counter. The high bits hold the node's boot number.
 const ID_BITS_PER_BOOT: u32 = 40;
 /// How long to keep waiting for a former leader's response after another node has replaced it. A live node responds
 /// within this time.
@@ -19,7 +19,7 @@ const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(300);
 /// A forwarded publish awaiting its response. Dropping it tells the caller that the outcome is unknown.
 struct PendingForward {
     shard: ShardId,
-    reply: oneshot::Sender<Result<Ack, Rejection>>,
+    reply: oneshot::Sender<Result<Ack, PublishRejection>>,
     /// Since when another node has been known to lead the shard.
     deposed_at: Option<Instant>,
 }
@@ -39,7 +39,11 @@ impl PendingForwards {
 
     /// Allocates an ID and a receiver for a publish. If the receiver closes without a result, it is unknown whether the
     /// batch was stored, and a retry finds out.
-    pub fn register(&self, node: NodeId, shard: ShardId) -> (u64, oneshot::Receiver<Result<Ack, Rejection>>) {
+    pub fn register(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+    ) -> (u64, oneshot::Receiver<Result<Ack, PublishRejection>>) {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (reply, receiver) = oneshot::channel();
         self.forwards_by_node
@@ -51,7 +55,7 @@ impl PendingForwards {
     }
 
     /// Delivers a node's response. `None` means that the node is stopping.
-    pub fn complete(&self, node: NodeId, id: u64, result: Option<Result<Ack, Rejection>>) {
+    pub fn complete(&self, node: NodeId, id: u64, result: Option<Result<Ack, PublishRejection>>) {
         let pending = self.forwards_by_node.lock().get_mut(&node).and_then(|pending| pending.remove(&id));
         if let (Some(pending), Some(result)) = (pending, result) {
             let _ = pending.reply.send(result);
@@ -70,18 +74,19 @@ impl PendingForwards {
     pub fn expire_deposed(
         &self,
         now: Instant,
-        leader: impl Fn(ShardId) -> Option<NodeId>,
+        current_leader: impl Fn(ShardId) -> Option<NodeId>,
         is_alive: impl Fn(NodeId) -> bool,
     ) {
         for (node, pending) in self.forwards_by_node.lock().iter_mut() {
-            let grace = if is_alive(*node) { DEPOSED_LEADER_GRACE } else { Duration::ZERO };
+            let grace_period = if is_alive(*node) { DEPOSED_LEADER_GRACE } else { Duration::ZERO };
             pending.retain(|_, pending| {
                 if pending.reply.is_closed() {
                     return false;
                 }
-                let is_deposed = leader(pending.shard).is_some_and(|leader| leader != *node);
+                let is_deposed =
+                    current_leader(pending.shard).is_some_and(|current_leader| current_leader != *node);
                 pending.deposed_at = is_deposed.then(|| pending.deposed_at.unwrap_or(now));
-                pending.deposed_at.is_none_or(|deposed_at| now < deposed_at + grace)
+                pending.deposed_at.is_none_or(|deposed_at| now < deposed_at + grace_period)
             });
         }
     }
@@ -118,8 +123,8 @@ mod tests {
         forwards.expire_deposed(now + DEPOSED_LEADER_GRACE, leader_lookup(Some(NEW_LEADER)), |_| true);
         assert_eq!(moved_shard_reply.try_recv(), Err(TryRecvError::Closed));
         assert_eq!(unmoved_shard_reply.try_recv(), Err(TryRecvError::Empty));
-        forwards.complete(OLD_LEADER, id, Some(Err(Rejection::NotLeader)));
-        assert_eq!(unmoved_shard_reply.try_recv(), Ok(Err(Rejection::NotLeader)));
+        forwards.complete(OLD_LEADER, id, Some(Err(PublishRejection::NotLeader)));
+        assert_eq!(unmoved_shard_reply.try_recv(), Ok(Err(PublishRejection::NotLeader)));
         // A node that is not alive has no response in flight, so there is no grace period.
         let (_, mut dead_node_reply) = forwards.register(OLD_LEADER, shard(1));
         forwards.expire_deposed(now, leader_lookup(Some(OLD_LEADER)), |_| false);
@@ -134,10 +139,10 @@ mod tests {
         let (stale_id, _) = previous_boot.register(OLD_LEADER, shard(1));
         let (current_id, mut receiver) = current_boot.register(OLD_LEADER, shard(1));
         assert_ne!(stale_id, current_id);
-        current_boot.complete(OLD_LEADER, stale_id, Some(Err(Rejection::Damaged)));
+        current_boot.complete(OLD_LEADER, stale_id, Some(Err(PublishRejection::Damaged)));
         assert_eq!(receiver.try_recv(), Err(TryRecvError::Empty));
-        current_boot.complete(OLD_LEADER, current_id, Some(Err(Rejection::NotLeader)));
-        assert_eq!(receiver.try_recv(), Ok(Err(Rejection::NotLeader)));
+        current_boot.complete(OLD_LEADER, current_id, Some(Err(PublishRejection::NotLeader)));
+        assert_eq!(receiver.try_recv(), Ok(Err(PublishRejection::NotLeader)));
     }
 
     #[test]

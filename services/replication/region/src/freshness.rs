@@ -17,15 +17,17 @@ impl Region {
         let Some(row) = state.shard(shard) else { return false };
         let progress = replica.progress();
         let leader = progress.followed_leader.map(|(leader, _)| leader);
-        // Require a live majority, because a leader cut off from it may have been deposed without knowing.
-        let live_members = row.members.iter().filter(|node| self.is_live(**node)).count();
+        // Require a live majority of the replicas, because a leader cut off from the majority may have been deposed
+        // without knowing.
+        let live_member_count = row.members.iter().filter(|node| self.is_live(**node)).count();
         let is_caught_up = progress.is_caught_up
             && leader.is_none_or(|leader| self.is_live(leader))
-            && live_members >= majority_size(&row.members);
+            && live_member_count >= majority_size(&row.members);
         is_caught_up && (shard.origin == host.local_origin() || self.is_link_up_to_date(shard, leader))
     }
 
-    /// Whether the link that feeds a mirror, here or on its leader, is up to date with the origin.
+    /// Whether a mirrored shard's link is up to date with the origin. The link runs on `leader`, or on this node if
+    /// that is `None`.
     fn is_link_up_to_date(&self, mirror: ShardId, leader: Option<NodeId>) -> bool {
         let links = self.0.links.get().and_then(Weak::upgrade);
         let Some(origin) = links.and_then(|links| links.origin_of(mirror)) else { return false };

@@ -11,7 +11,7 @@ use meridian_types::{Lane, Offset, RegionName, Timestamp};
 use meridian_wire::{Message as _, v1};
 use parking_lot::Mutex;
 
-/// Persists the encoded list, to be passed to [`GapRegistry::open`] at the next start. Blocks.
+/// A blocking callback that persists the encoded list of gaps, to be passed to [`GapRegistry::open`] at the next start.
 pub type SaveGaps = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 /// The reason why the region lacks events.
@@ -37,7 +37,7 @@ pub struct Gap {
     pub end_offset: Offset,
     /// When the region skipped the events.
     pub skipped_at: Timestamp,
-    /// When the bus received the last missing event.
+    /// When Meridian received the last missing event from its publisher.
     pub newest_received_at: Timestamp,
     /// Regions that could not be asked for the events.
     pub unreachable_regions: Vec<RegionName>,
@@ -97,7 +97,8 @@ impl Gap {
     fn merge(&mut self, other: Self) {
         self.start_offset = self.start_offset.min(other.start_offset);
         self.end_offset = self.end_offset.max(other.end_offset);
-        // Keep the earliest skip time, except for a full disk, which keeps dropping events and so uses the latest.
+        // Keep the earliest skip time for events that were never received. Keep the latest for a full disk, which
+        // continues to drop events.
         let never_received = self.cause == GapCause::NeverReceived;
         self.skipped_at = if never_received {
             self.skipped_at.min(other.skipped_at)
@@ -172,7 +173,7 @@ impl GapRegistry {
     }
 
     /// Returns all gaps, ordered by lane.
-    pub fn all(&self) -> Vec<Gap> {
+    pub fn all_gaps(&self) -> Vec<Gap> {
         self.gaps.lock().values().cloned().collect()
     }
 
@@ -215,9 +216,9 @@ mod tests {
         }
     }
 
-    fn summary(registry: &GapRegistry) -> Vec<(u64, u64, u64, u64)> {
-        let row = |gap: Gap| (gap.lane.stream.0, gap.start_offset.0, gap.end_offset.0, gap.skipped_at.0);
-        registry.all().into_iter().map(row).collect()
+    fn summarise_gaps(registry: &GapRegistry) -> Vec<(u64, u64, u64, u64)> {
+        let to_tuple = |gap: Gap| (gap.lane.stream.0, gap.start_offset.0, gap.end_offset.0, gap.skipped_at.0);
+        registry.all_gaps().into_iter().map(to_tuple).collect()
     }
 
     #[test]
@@ -225,10 +226,10 @@ mod tests {
         let registry = GapRegistry::default();
         assert!(registry.add(vec![gap(1, 10, 20, 100), gap(1, 30, 40, 200), gap(2, 20, 30, 300)]));
         assert!(!registry.add(vec![gap(1, 10, 20, 100)]));
-        assert_eq!(summary(&registry), [(1, 10, 20, 100), (1, 30, 40, 200), (2, 20, 30, 300)]);
+        assert_eq!(summarise_gaps(&registry), [(1, 10, 20, 100), (1, 30, 40, 200), (2, 20, 30, 300)]);
         assert!(registry.add(vec![gap(1, 20, 31, 150)]), "a later node tells of what is between");
-        assert_eq!(summary(&registry), [(1, 10, 40, 100), (2, 20, 30, 300)]);
-        let merged_gap = &registry.all()[0];
+        assert_eq!(summarise_gaps(&registry), [(1, 10, 40, 100), (2, 20, 30, 300)]);
+        let merged_gap = &registry.all_gaps()[0];
         assert_eq!(
             (merged_gap.event_count(), merged_gap.newest_received_at, merged_gap.unreachable_regions.len()),
             (30, Timestamp(100), 3)
@@ -249,27 +250,27 @@ mod tests {
             early_drop(20, 30, 200, 5),
             early_drop(30, 40, 300, 6),
         ]);
-        assert_eq!(summary(&registry), [(1, 0, 10, 50), (1, 10, 30, 200), (1, 30, 40, 300)]);
-        assert_eq!(from_wire(&to_wire(&registry.all())), registry.all());
+        assert_eq!(summarise_gaps(&registry), [(1, 0, 10, 50), (1, 10, 30, 200), (1, 30, 40, 300)]);
+        assert_eq!(from_wire(&to_wire(&registry.all_gaps())), registry.all_gaps());
     }
 
     #[test]
     fn gaps_survive_restart() {
         let saved_list = Arc::new(Mutex::new(Vec::new()));
-        let sink = saved_list.clone();
+        let save_target = saved_list.clone();
         let registry = GapRegistry::default();
         registry.add(vec![gap(1, 0, 9, 4)]);
-        registry.open(&[], Box::new(move |bytes| bytes.clone_into(&mut sink.lock())));
+        registry.open(&[], Box::new(move |bytes| bytes.clone_into(&mut save_target.lock())));
         registry.add(vec![gap(2, 5, 7, 8)]);
-        let reopened = GapRegistry::default();
-        reopened.open(&saved_list.lock(), Box::new(|_| {}));
-        assert_eq!(reopened.all(), [gap(1, 0, 9, 4), gap(2, 5, 7, 8)]);
+        let reopened_registry = GapRegistry::default();
+        reopened_registry.open(&saved_list.lock(), Box::new(|_| {}));
+        assert_eq!(reopened_registry.all_gaps(), [gap(1, 0, 9, 4), gap(2, 5, 7, 8)]);
         registry.remove_expired(|gap| gap.skipped_at.0 < 5);
-        let reopened = GapRegistry::default();
-        reopened.open(&saved_list.lock(), Box::new(|_| {}));
-        assert_eq!(reopened.all(), [gap(2, 5, 7, 8)]);
+        let reopened_registry = GapRegistry::default();
+        reopened_registry.open(&saved_list.lock(), Box::new(|_| {}));
+        assert_eq!(reopened_registry.all_gaps(), [gap(2, 5, 7, 8)]);
         let damaged_registry = GapRegistry::default();
         damaged_registry.open(&[0xff; 7], Box::new(|_| {}));
-        assert!(damaged_registry.all().is_empty());
+        assert!(damaged_registry.all_gaps().is_empty());
     }
 }

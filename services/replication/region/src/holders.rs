@@ -28,8 +28,8 @@ impl Region {
         let mut live_peers: Vec<NodeId> = row.members.iter().copied().filter(is_live_peer).collect();
         if !live_peers.is_empty() {
             // Spread the readers of different nodes over the members.
-            let rotation = (local_node.0 as usize + usize::from(shard.no.0)) % live_peers.len();
-            live_peers.rotate_left(rotation);
+            let rotation_offset = (local_node.0 as usize + usize::from(shard.no.0)) % live_peers.len();
+            live_peers.rotate_left(rotation_offset);
         }
         let leader = row.leader().map(|elected| elected.node).filter(|leader| live_peers.contains(leader));
         ReadableReplicas {
@@ -40,9 +40,8 @@ impl Region {
         }
     }
 
-    /// Whether the local replica can serve reads. Learners and replicas that have left the set cannot. A replica that
-    /// has lost the end of its log does not advance as a follower, so it serves reads only as the leader or the sole
-    /// member.
+    /// Whether the local replica can serve reads. Learners and removed replicas cannot. A replica that has lost the end
+    /// of its log cannot advance as a follower, so it serves reads only if it is the leader or the only member.
     pub fn serves_reads(&self, shard: ShardId) -> bool {
         let (state, local_node) = (self.placement(), self.0.identity.node);
         let Some(row) = state.shard(shard).filter(|row| row.members.contains(&local_node)) else {

@@ -47,7 +47,8 @@ fn compute_members(
 ) -> BTreeMap<NodeId, DesiredMember> {
     let Some(region) = catalog.region_by_name(region).map(|row| row.id) else { return BTreeMap::new() };
     let joined_nodes = placement.nodes().map(|(node, row)| (node, &row.peer_address));
-    let admitted_nodes = catalog.nodes().filter(|node| node.region == region && !is_too_old(placement, node));
+    let admitted_nodes =
+        catalog.nodes().filter(|node| node.region == region && !is_release_too_old(placement, node));
     let admitted_nodes = admitted_nodes.map(|node| (node.id, &node.peer_address));
     joined_nodes
         .chain(admitted_nodes)
@@ -56,9 +57,9 @@ fn compute_members(
         .collect()
 }
 
-/// Whether a new node's feature level is too low to apply the placement log, which keeps it out of the region. The
-/// catalog lists a new node at the cluster's feature level until the node reports its own.
-fn is_too_old(placement: &Placement, node: &NodeRow) -> bool {
+/// Whether a new node must be kept out of the region, because its feature level is too low to apply the placement log.
+/// Until the node reports its own level, the catalog lists it at the cluster's.
+fn is_release_too_old(placement: &Placement, node: &NodeRow) -> bool {
     placement.region_info().is_some_and(|region_info| region_info.region == node.region)
         && placement.node(node.id).is_none()
         && !placement.is_readable_at(node.max_feature_level)
@@ -71,7 +72,7 @@ async fn apply_due_changes(placement: PlacementHandle, catalog: CatalogHandle, c
     loop {
         ticks.tick().await;
         let Some(group_view) = placement.leader_view() else { continue };
-        for node in catalog.state().nodes().filter(|node| is_too_old(&placement.state(), node)) {
+        for node in catalog.state().nodes().filter(|node| is_release_too_old(&placement.state(), node)) {
             if logged_warnings.insert((node.id, NODE_TOO_OLD_MESSAGE.to_owned())) {
                 tracing::warn!(node = %node.id, why = NODE_TOO_OLD_MESSAGE, "the node cannot join this region yet");
             }
@@ -140,23 +141,23 @@ mod tests {
     #[test]
     fn excludes_old_release_nodes_after_transaction_skip() {
         let (region, old_level) = (RegionId(1), FeatureLevel::V0_3.number() - 1);
-        let rows = tests_support::build_catalog(&["eu", "us"]);
-        let row = |id, max_feature_level| NodeRow {
+        let base_catalog = tests_support::build_catalog(&["eu", "us"]);
+        let node_with_level = |id, max_feature_level| NodeRow {
             region,
             max_feature_level,
-            ..NodeRow::clone(rows.node(NodeId(id)).unwrap())
+            ..NodeRow::clone(base_catalog.node(NodeId(id)).unwrap())
         };
         let apply = |state: &mut Catalog, change| {
             state.apply(catalog::Command::new(Timestamp(1), change)).unwrap();
         };
         let (mut state, mut placement) = (Catalog::default(), Placement::default());
-        let founder = row(1, old_level);
+        let founder = node_with_level(1, old_level);
         let cluster = meridian_types::ClusterUuid(founder.disk.0);
         let (regions, nodes) =
             (vec![RegionRow::first_incarnation(region, region_name("eu"), 4)], vec![founder.clone()]);
         let genesis = Genesis { cluster, feature_level: old_level, regions, nodes };
         apply(&mut state, catalog::Change::Genesis(genesis));
-        apply(&mut state, catalog::Change::RegisterNode(row(2, old_level)));
+        apply(&mut state, catalog::Change::RegisterNode(node_with_level(2, old_level)));
         let NodeRow { id: node, disk, peer_address, client_address, .. } = founder;
         let nodes = vec![JoinRequest { node, disk, peer_address, client_address }];
         placement
@@ -184,7 +185,7 @@ mod tests {
             placement.apply_change(change).unwrap();
             assert_eq!(member_ids(&placement, &state), [1]);
         }
-        apply(&mut state, catalog::Change::RegisterNode(row(2, FeatureLevel::V0_3.number())));
+        apply(&mut state, catalog::Change::RegisterNode(node_with_level(2, FeatureLevel::V0_3.number())));
         assert_eq!(member_ids(&placement, &state), [1, 2], "it was upgraded");
     }
 }

@@ -9,8 +9,8 @@ use meridian_mirror::{DurableMark, DurableMarks};
 use meridian_shard::MirroredThrough;
 use meridian_types::{Origin, RegionId, RegionName, Seq};
 
-/// Builds the lookup of the last seq that all other regions have mirrored. It covers only the shards that
-/// `local_origin` writes, because each origin retains its own shards.
+/// Builds a function that returns the last seq of a shard that all other regions have mirrored. It covers only shards
+/// written by `local_origin`, because only a shard's origin retains frames for mirrors.
 pub fn mirrored_seq_lookup(
     local_origin: Origin,
     catalog: CatalogHandle,
@@ -27,13 +27,16 @@ pub fn mirrored_seq_lookup(
 fn min_mirrored_seq(state: &Catalog, local_region: RegionId, marks: &[(RegionName, DurableMark)]) -> Seq {
     let other_regions = state.regions().filter(|region| region.id != local_region);
     let regions_with_nodes = other_regions.filter(|region| !state.remaining_nodes(&region.name).is_empty());
-    let seqs = regions_with_nodes.map(|region| {
-        let mark = marks.iter().find(|(name, _)| *name == region.name).map(|(_, mark)| *mark);
-        // Ignore a mark from an earlier incarnation of that region, because its data was lost with its disks.
-        let mark = mark.filter(|mark| mark.incarnation_and_epoch.0 >= u32::from(region.incarnation.0));
-        mark.map_or(Seq::ZERO, |mark| mark.seq)
+    let mirrored_seqs = regions_with_nodes.map(|region| {
+        let durable_mark =
+            marks.iter().find(|(name, _)| *name == region.name).map(|(_, durable_mark)| *durable_mark);
+        // Ignore a report from an earlier incarnation of the mirroring region, because that incarnation's data was
+        // lost with its disks.
+        let durable_mark = durable_mark
+            .filter(|durable_mark| durable_mark.incarnation_and_epoch.0 >= u32::from(region.incarnation.0));
+        durable_mark.map_or(Seq::ZERO, |durable_mark| durable_mark.seq)
     });
-    seqs.min().unwrap_or(Seq(u64::MAX))
+    mirrored_seqs.min().unwrap_or(Seq(u64::MAX))
 }
 
 #[cfg(test)]
@@ -46,7 +49,7 @@ mod tests {
 
     #[test]
     fn uses_slowest_region_and_ignores_regions_without_nodes() {
-        let mark = |region, incarnation, seq| {
+        let durable_mark = |region, incarnation, seq| {
             let incarnation_and_epoch = (incarnation, LeaderEpoch(3));
             (
                 region_name(region),
@@ -55,15 +58,19 @@ mod tests {
         };
         let min_seq = |catalog: &Catalog, marks: &[_]| min_mirrored_seq(catalog, RegionId(1), marks);
         let mut state = build_catalog(&["us", "eu", "ap"]);
-        assert_eq!(min_seq(&state, &[mark("eu", 1, 9), mark("ap", 1, 5)]), Seq(5));
-        assert_eq!(min_seq(&state, &[mark("eu", 1, 9)]), Seq::ZERO, "what it has is not known");
+        assert_eq!(min_seq(&state, &[durable_mark("eu", 1, 9), durable_mark("ap", 1, 5)]), Seq(5));
+        assert_eq!(min_seq(&state, &[durable_mark("eu", 1, 9)]), Seq::ZERO, "what it has is not known");
         assert_eq!(
-            min_seq(&state, &[mark("eu", 0, 9), mark("ap", 1, 5)]),
+            min_seq(&state, &[durable_mark("eu", 0, 9), durable_mark("ap", 1, 5)]),
             Seq::ZERO,
             "of disks that are lost"
         );
         state.apply(Command::new(Timestamp(2), Change::RemoveNode(NodeId(3)))).unwrap();
-        assert_eq!(min_seq(&state, &[mark("eu", 1, 9)]), Seq(9), "a region without nodes reads nothing");
+        assert_eq!(
+            min_seq(&state, &[durable_mark("eu", 1, 9)]),
+            Seq(9),
+            "a region without nodes reads nothing"
+        );
         assert_eq!(min_seq(&build_catalog(&["us"]), &[]), Seq(u64::MAX), "there is no other");
     }
 }

@@ -51,10 +51,11 @@ impl GapStatus {
         }
         let is_expired = retention
             .max_age
-            .is_some_and(|age| now.0 >= gap.newest_received_at.0.saturating_add(millis(age)));
-        let is_listed = now.0 < gap.skipped_at.0.saturating_add(millis(GAP_LIST_RETENTION));
+            .is_some_and(|age| now.0 >= gap.newest_received_at.0.saturating_add(saturating_millis(age)));
+        let is_listed = now.0 < gap.skipped_at.0.saturating_add(saturating_millis(GAP_LIST_RETENTION));
         if gap.cause != GapCause::NeverReceived {
-            // Judge an early drop by age alone, because it is unknown when a size limit would have deleted the events.
+            // For events dropped by a full disk, consider only the age limit, because it is unknown when a size limit
+            // would have deleted them.
             return if is_expired || retention.max_age.is_none() && !is_listed {
                 Self::Obsolete
             } else {
@@ -75,21 +76,21 @@ impl GapStatus {
 
 /// Whether `other` has a retention limit and `retention` is at least as strict.
 fn retains_no_more_than(retention: &RetentionPolicy, other: &RetentionPolicy) -> bool {
-    let has_bound = other.max_age.is_some() || other.max_bytes_per_lane.is_some();
-    has_bound
+    let has_limit = other.max_age.is_some() || other.max_bytes_per_lane.is_some();
+    has_limit
         && retention.max_age.unwrap_or(Duration::MAX) <= other.max_age.unwrap_or(Duration::MAX)
         && retention.max_bytes_per_lane.unwrap_or(u64::MAX) <= other.max_bytes_per_lane.unwrap_or(u64::MAX)
 }
 
 /// Returns the start of the period that contains `received_at`, for a stream retained for `age`.
 fn period_start(received_at: Timestamp, age: Option<Duration>) -> Timestamp {
-    Timestamp(
-        age.map_or(0, |age| received_at.0 - received_at.0 % (millis(age) / PERIODS_PER_RETENTION).max(1)),
-    )
+    Timestamp(age.map_or(0, |age| {
+        received_at.0 - received_at.0 % (saturating_millis(age) / PERIODS_PER_RETENTION).max(1)
+    }))
 }
 
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+fn saturating_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Decides for this region's links whether dropped frames are needed, and records the resulting gaps.
@@ -133,15 +134,15 @@ impl GapRecorder {
         Ok(gaps)
     }
 
-    /// Returns the gaps, with their status, that skipping `dropped_run` causes. Also returns when the mirror started,
-    /// if it started in this process.
+    /// Returns the gaps that skipping the deleted frames in `dropped_run` would cause, each with its status. Also
+    /// returns when mirroring of the shard began, if that was in this process.
     async fn evaluate_gaps(
         &self,
         shard: ShardId,
         dropped_run: DroppedRun,
     ) -> (Vec<(Gap, GapStatus)>, Option<Timestamp>) {
         let Some(host) = self.region.0.shard_host.get() else { return (Vec::new(), None) };
-        let (reader, now, home) = (host.reader(), self.clock.now(), host.local_origin().region);
+        let (reader, now, local_region) = (host.reader(), self.clock.now(), host.local_origin().region);
         let started_at = {
             let mut started_at = self.mirror_start_times.lock();
             if host.get(shard).is_none_or(|mirror| mirror.progress().appended == Seq::ZERO) {
@@ -149,9 +150,9 @@ impl GapRecorder {
             }
             started_at.get(&shard).copied()
         };
-        let read =
+        let lookup_result =
             tokio::task::spawn_blocking(move || Self::find_gaps(&reader, shard, &dropped_run, now)).await;
-        let gaps = match read {
+        let gaps = match lookup_result {
             Ok(Ok(gaps)) => gaps,
             Ok(Err(error)) => {
                 tracing::error!(%shard, %error, "this region could not mirror some of the shard's events, and failed to determine which ones");
@@ -162,7 +163,7 @@ impl GapRecorder {
         };
         let state = self.catalog.state();
         let gaps = gaps.into_iter().map(|gap| {
-            let status = GapStatus::evaluate(&gap, &state, home, now);
+            let status = GapStatus::evaluate(&gap, &state, local_region, now);
             (gap, status)
         });
         (gaps.filter(|(_, status)| *status != GapStatus::Obsolete).collect(), started_at)
@@ -175,7 +176,7 @@ impl GapRecorder {
         unreachable_regions: Vec<RegionName>,
     ) {
         let (mut evaluated_gaps, started_at) = self.evaluate_gaps(shard, dropped_run).await;
-        // Events that predate the mirror do not count as a gap.
+        // Events received before this region began to mirror the shard do not count as a gap.
         evaluated_gaps
             .retain(|(gap, _)| started_at.is_none_or(|started_at| gap.newest_received_at >= started_at));
         if evaluated_gaps.is_empty() {
@@ -187,19 +188,19 @@ impl GapRecorder {
             .into_iter()
             .map(|(gap, _)| Gap { unreachable_regions: unreachable_regions.clone(), ..gap })
             .collect();
-        self.publish_gaps(gaps).await;
+        self.store_and_broadcast_gaps(gaps).await;
     }
 
     /// Records gaps for events that were dropped because a disk was full.
     pub async fn record_early_drops(&self, early_drops: Vec<EarlyDrop>) {
-        let Some(home) = self.region.0.local_origin() else { return };
+        let Some(local_origin) = self.region.0.local_origin() else { return };
         let (state, now) = (self.catalog.state(), self.clock.now());
-        let gap =
+        let to_gap =
             |EarlyDrop { lane, start_offset, end_offset, first_received_at, last_received_at, .. }| {
                 let cause = GapCause::DroppedEarly {
                     period_start: period_start(
                         first_received_at,
-                        state.retention_policy(lane.stream, home.region).max_age,
+                        state.retention_policy(lane.stream, local_origin.region).max_age,
                     ),
                 };
                 Gap {
@@ -212,22 +213,24 @@ impl GapRecorder {
                     cause,
                 }
             };
-        self.publish_gaps(early_drops.into_iter().map(gap).collect()).await;
+        self.store_and_broadcast_gaps(early_drops.into_iter().map(to_gap).collect()).await;
     }
 
     /// Stores gaps locally and broadcasts them to the region's other nodes.
-    async fn publish_gaps(&self, gaps: Vec<Gap>) {
+    async fn store_and_broadcast_gaps(&self, gaps: Vec<Gap>) {
         let (region, state, now) = (self.region.clone(), self.catalog.state(), self.clock.now());
         region.0.broadcast(&Word::Gaps(gaps::to_wire(&gaps)));
-        let update = tokio::task::spawn_blocking(move || {
-            let home = region.0.local_origin().map(|home| home.region);
+        let update_task = tokio::task::spawn_blocking(move || {
+            let local_region = region.0.local_origin().map(|local_region| local_region.region);
             let is_obsolete = |gap: &Gap| {
-                home.is_some_and(|home| GapStatus::evaluate(gap, &state, home, now) == GapStatus::Obsolete)
+                local_region.is_some_and(|local_region| {
+                    GapStatus::evaluate(gap, &state, local_region, now) == GapStatus::Obsolete
+                })
             };
             region.gaps().remove_expired(is_obsolete);
             region.gaps().add(gaps)
         });
-        let _ = update.await;
+        let _ = update_task.await;
     }
 }
 
@@ -275,8 +278,8 @@ mod tests {
             ..StreamSettings::default()
         };
         let stream = StreamName::new("orders").unwrap();
-        let create = CreateStream { tenant: TenantId::DEFAULT, name: stream, settings };
-        state.apply(Command::new(Timestamp(1), Change::CreateStream(create))).unwrap();
+        let create_request = CreateStream { tenant: TenantId::DEFAULT, name: stream, settings };
+        state.apply(Command::new(Timestamp(1), Change::CreateStream(create_request))).unwrap();
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         let gap = Gap {
             lane,

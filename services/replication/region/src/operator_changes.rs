@@ -126,24 +126,28 @@ mod tests {
     #[test]
     fn move_requires_live_target_with_space_and_current_shard() {
         let (local_origin, target_node) = (Some(origin(1, 2)), NodeId(4));
-        let check = |origin, target| {
+        let move_error = |origin, target| {
             check_move(ShardId { origin, no: ShardNo(3) }, local_origin, target_node, target).err()
         };
-        assert_eq!(check(origin(1, 2), TargetStatus::Ready), None);
-        assert_eq!(check(origin(1, 2), TargetStatus::Unknown), None, "placement says what it knows of it");
+        assert_eq!(move_error(origin(1, 2), TargetStatus::Ready), None);
+        assert_eq!(
+            move_error(origin(1, 2), TargetStatus::Unknown),
+            None,
+            "placement says what it knows of it"
+        );
         assert!(
-            check(origin(1, 2), TargetStatus::Unreachable)
+            move_error(origin(1, 2), TargetStatus::Unreachable)
                 .expect("refused")
                 .contains("node 4 is unreachable")
         );
-        assert!(check(origin(1, 2), TargetStatus::Full).expect("refused").contains("at its reserve"));
-        let past_shard_error = check(origin(1, 1), TargetStatus::Ready).expect("refused");
+        assert!(move_error(origin(1, 2), TargetStatus::Full).expect("refused").contains("at its reserve"));
+        let past_shard_error = move_error(origin(1, 1), TargetStatus::Ready).expect("refused");
         let current_shard = ShardId { origin: origin(1, 2), no: ShardNo(3) };
         assert!(
             past_shard_error.contains(&current_shard.to_string()),
             "it says which to move: {past_shard_error}"
         );
         // Another region's past shard is an ordinary mirror here.
-        assert_eq!(check(origin(2, 1), TargetStatus::Ready), None);
+        assert_eq!(move_error(origin(2, 1), TargetStatus::Ready), None);
     }
 }

@@ -38,14 +38,14 @@ pub(crate) enum PeerEvent {
 
 /// The send queue of one established connection.
 #[derive(Clone)]
-struct Session {
-    generation: u64,
+struct SendQueue {
+    connection_generation: u64,
     sender: mpsc::Sender<v1::Word>,
 }
 
 /// A control or bulk stream that reconnects automatically.
 pub(crate) struct MessageStream {
-    session: watch::Receiver<Option<Session>>,
+    session: watch::Receiver<Option<SendQueue>>,
     task: JoinHandle<()>,
 }
 
@@ -87,22 +87,23 @@ impl PeerConnection {
         }
     }
 
-    /// Sends a bulk message once there is queue space, and returns the generation of the connection used.
+    /// Sends a bulk message once there is queue space, and returns the generation of the connection used. The
+    /// generation changes whenever the connection breaks.
     ///
-    /// If `required_generation` is set, only that generation is used, so that no earlier message is missing before this
-    /// one. Otherwise the call waits for a connection. Returns `None` if the connection is gone and its messages may be
-    /// lost.
+    /// If `required_generation` is set, the message is sent only on that generation, so that no earlier message can be
+    /// missing. Otherwise the call waits for a connection. Returns `None` if the connection is gone and its messages
+    /// may be lost.
     pub async fn send_bulk(&self, message: v1::Word, required_generation: Option<u64>) -> Option<u64> {
-        let mut watch = self.bulk.session.clone();
+        let mut session_rx = self.bulk.session.clone();
         let current_session = match required_generation {
-            None => watch.wait_for(Option::is_some).await.ok()?.clone()?,
-            Some(generation) => watch
+            None => session_rx.wait_for(Option::is_some).await.ok()?.clone()?,
+            Some(generation) => session_rx
                 .borrow_and_update()
                 .clone()
-                .filter(|current_session| current_session.generation == generation)?,
+                .filter(|current_session| current_session.connection_generation == generation)?,
         };
         current_session.sender.send(message).await.ok()?;
-        Some(current_session.generation)
+        Some(current_session.connection_generation)
     }
 
     /// Whether the bulk stream is connected.
@@ -123,18 +124,25 @@ async fn run(
     connector: Connector,
     node: NodeId,
     queue_len: usize,
-    session_tx: watch::Sender<Option<Session>>,
+    session_tx: watch::Sender<Option<SendQueue>>,
 ) {
     let mut consecutive_failures = 0u32;
-    for generation in 1.. {
+    for connection_generation in 1.. {
         let (sender, receiver) = mpsc::channel(queue_len);
         match open(&connector, node, receiver, None).await {
             Ok(responses) => {
                 consecutive_failures = 0;
-                session_tx.send_replace(Some(Session { generation, sender }));
+                session_tx.send_replace(Some(SendQueue { connection_generation, sender }));
                 (connector.on_event)(node, PeerEvent::Connected);
-                let reason =
-                    run_until_broken(&connector, node, queue_len, generation, &session_tx, responses).await;
+                let reason = run_until_broken(
+                    &connector,
+                    node,
+                    queue_len,
+                    connection_generation,
+                    &session_tx,
+                    responses,
+                )
+                .await;
                 tracing::info!(%node, reason, "lost the connection to a node in this region");
                 session_tx.send_replace(None);
             }
@@ -152,18 +160,19 @@ async fn run(
     }
 }
 
-/// Waits until the connection breaks and returns the reason. Renews an old connection without losing or reordering
-/// messages: the new one sends nothing until the peer has drained the old one, and so retains its generation.
+/// Waits until the connection breaks and returns the reason. A connection that reaches its maximum age is replaced
+/// without losing or reordering messages: the new one sends nothing until the peer has drained the old one. The
+/// replacement therefore keeps the same `generation`.
 async fn run_until_broken(
     connector: &Connector,
     node: NodeId,
     queue_len: usize,
-    generation: u64,
-    session_tx: &watch::Sender<Option<Session>>,
+    connection_generation: u64,
+    session_tx: &watch::Sender<Option<SendQueue>>,
     mut responses: Streaming<v1::Hello>,
 ) -> String {
     loop {
-        let expiry = async {
+        let max_age_reached = async {
             match connector.dialer.max_connection_age() {
                 Some(age) => tokio::time::sleep(age).await,
                 None => std::future::pending().await,
@@ -171,12 +180,12 @@ async fn run_until_broken(
         };
         tokio::select! {
             end_result = responses.message() => return describe_end(end_result),
-            () = expiry => {}
+            () = max_age_reached => {}
         }
         let (sender, receiver) = mpsc::channel(queue_len);
         let (drained_tx, drained_rx) = oneshot::channel();
         let Ok(new_responses) = open(connector, node, receiver, Some(drained_rx)).await else { continue };
-        session_tx.send_replace(Some(Session { generation, sender }));
+        session_tx.send_replace(Some(SendQueue { connection_generation, sender }));
         match tokio::time::timeout(CONNECT_TIMEOUT, responses.message()).await {
             Ok(Ok(None)) => {}
             Ok(end_result) => return describe_end(end_result),

@@ -97,9 +97,9 @@ mod tests {
     #[test]
     fn joining_node_is_not_dead() {
         let observations = [(false, None), (false, Some(50)), (true, Some(50))];
-        let states =
+        let presences =
             observations.map(|(is_placed, heartbeat_age)| presence(is_placed, is_placed, heartbeat_age, 900));
-        assert_eq!(states, [Presence::Absent, Presence::Joining, Presence::Live]);
+        assert_eq!(presences, [Presence::Absent, Presence::Joining, Presence::Live]);
         assert_eq!(presence(true, true, None, 900), Presence::Joining, "counted in before it speaks");
         assert_eq!(presence(true, true, Some(1_000), 900), Presence::Dead, "it was there once");
     }

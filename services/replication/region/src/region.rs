@@ -10,7 +10,7 @@ use meridian_metadata::{GroupHandle, QuorumStatus, Status};
 use meridian_mirror::{
     Dialer, DurableMark, DurableMarks, Links, NodeIdentity, PeerHello, PeerValidator, RegionPeers,
 };
-use meridian_shard::{Ack, Message, Peers, Publish, PublishError, Rejection, ShardHandle, ShardHost};
+use meridian_shard::{Ack, Message, Peers, Publish, PublishError, PublishRejection, ShardHandle, ShardHost};
 use meridian_types::{LeaderEpoch, NodeId, Origin, RegionName, Seq, ShardId};
 use meridian_wire::{ApiError, v1};
 use parking_lot::{Mutex, RwLock};
@@ -39,7 +39,8 @@ pub struct RegionConfig {
     pub dead_after: Duration,
     /// The replicas of a node that is dead for longer than this are recreated elsewhere.
     pub replica_rebuild_delay: Duration,
-    /// Bytes of frames that other nodes may push ahead of what is stored here.
+    /// Maximum bytes of replicated frames that may wait to be written to this node's disk before it stops reading from
+    /// peers.
     pub max_queued_replication_bytes: u64,
     /// The `host:port` at which Kafka clients reach this node, or `None` if it does not serve them.
     pub kafka_address: Option<String>,
@@ -98,9 +99,9 @@ impl OpenStreams {
     /// Records a closed stream and returns how many remain.
     pub fn decrement(&self, node: NodeId) -> usize {
         let mut open_counts = self.0.lock();
-        let count = open_counts.entry(node).or_default();
-        *count = count.saturating_sub(1);
-        *count
+        let open_stream_count = open_counts.entry(node).or_default();
+        *open_stream_count = open_stream_count.saturating_sub(1);
+        *open_stream_count
     }
 }
 
@@ -151,9 +152,9 @@ impl Region {
             initial_members: Mutex::default(),
             pending_epoch_reads: Mutex::default(),
         }));
-        let weak = Arc::downgrade(&region.0);
+        let weak_inner = Arc::downgrade(&region.0);
         let on_event = Arc::new(move |node, event| {
-            if let Some(inner) = weak.upgrade() {
+            if let Some(inner) = weak_inner.upgrade() {
                 inner.on_peer_event(node, event);
             }
         });
@@ -211,7 +212,8 @@ impl Region {
         let placement_epoch = elected_leader.map_or(LeaderEpoch(0), |elected| elected.epoch);
         if let (Some(handle), Some(progress)) = (handle, &progress) {
             if progress.leader_epoch.is_some_and(|epoch| epoch >= placement_epoch) {
-                // While the leader is not ready, the caller waits as for an election.
+                // Until the local leader is ready, report that there is no leader, so that the caller waits as it
+                // would during an election.
                 let accepts_publishes = progress.is_ready && self.has_recovered(shard);
                 return if accepts_publishes { Route::Local(handle) } else { Route::NoLeader };
             }
@@ -230,19 +232,19 @@ impl Region {
         }
     }
 
-    /// Whether this region has recovered everything that its earlier incarnations are known to have had of a shard.
+    /// Whether this node has applied all known surviving frames of the shard's earlier incarnations.
     pub(crate) fn has_recovered(&self, shard: ShardId) -> bool {
         let applied_seq = |past_shard| Some(self.0.shard_host.get()?.get(past_shard)?.progress().applied);
         has_recovered(&self.0.shard_catalog.recovery_targets(shard), applied_seq)
     }
 
-    /// Routes to a remote leader. If it is unresponsive, the caller waits as for an election.
+    /// Routes to a leader on another node. An unresponsive leader is reported as no leader, so that the caller waits.
     fn remote_route(&self, node: NodeId) -> Route {
         if self.is_responsive(node) { Route::Remote(node) } else { Route::NoLeader }
     }
 
     /// Returns the number of shards without a known, responsive leader.
-    pub fn leaderless_count(&self) -> usize {
+    pub fn leaderless_shard_count(&self) -> usize {
         let progress = |shard| Some(self.0.shard_host.get()?.get(shard)?.progress());
         let has_leader = |shard, row: &ShardRow| {
             let local_progress = progress(shard);
@@ -266,8 +268,8 @@ impl Region {
     /// Fails the publishes that were forwarded to nodes that no longer lead.
     pub(crate) fn expire_forwards(&self) {
         let state = self.placement();
-        let leader = |shard| state.shard(shard).and_then(|row| row.leader()).map(|elected| elected.node);
-        self.0.pending_forwards.expire_deposed(Instant::now(), leader, |node| self.is_responsive(node));
+        let leader_of = |shard| state.shard(shard).and_then(|row| row.leader()).map(|elected| elected.node);
+        self.0.pending_forwards.expire_deposed(Instant::now(), leader_of, |node| self.is_responsive(node));
     }
 
     /// Forwards a batch to a shard's leader on another node, preserving the order of one caller's batches per node. The
@@ -280,9 +282,9 @@ impl Region {
         target_node: NodeId,
         shard: ShardId,
         publish: Publish,
-    ) -> Result<oneshot::Receiver<Result<Ack, Rejection>>, PublishError> {
+    ) -> Result<oneshot::Receiver<Result<Ack, PublishRejection>>, PublishError> {
         let connection = self.0.connection(target_node).filter(|connection| connection.is_connected());
-        let connection = connection.ok_or(PublishError::Rejected(Rejection::NotLeader))?;
+        let connection = connection.ok_or(PublishError::Rejected(PublishRejection::NotLeader))?;
         let (id, receiver) = self.0.pending_forwards.register(target_node, shard);
         let payload = v1::Word {
             word: Some(v1::word::Word::Publish(v1::ForwardPublish {
@@ -294,8 +296,8 @@ impl Region {
                 choice: publish.partitioning.map(partitioning_to_wire),
             })),
         };
-        // A stalled node eventually stops reading and may have been replaced, so time out and let the caller route
-        // again.
+        // Time out the send so that the caller can route again, because a stalled leader eventually stops reading and
+        // may have been replaced.
         let send_result = tokio::time::timeout(
             MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval,
             connection.send_bulk(payload, None),
@@ -303,12 +305,12 @@ impl Region {
         .await;
         if !matches!(send_result, Ok(Some(_))) {
             self.0.pending_forwards.complete(target_node, id, None);
-            return Err(PublishError::Rejected(Rejection::NotLeader));
+            return Err(PublishError::Rejected(PublishRejection::NotLeader));
         }
         Ok(receiver)
     }
 
-    /// Whether a node's disk is down to its reserve, as measured locally or as last reported.
+    /// Whether a node's free disk space has fallen to the reserved minimum, as measured locally or as last reported.
     pub fn is_disk_full(&self, node: NodeId) -> bool {
         if node == self.0.identity.node {
             return self.0.shard_host.get().is_some_and(|host| host.is_full());
@@ -468,7 +470,7 @@ impl Inner {
             PeerEvent::Connected => {
                 self.reannounce_leadership(node);
                 self.resync_followers(node);
-                self.share_marks_and_gaps(node);
+                self.send_durability_and_gaps(node);
             }
             PeerEvent::Broken => {
                 self.pending_forwards.fail_node(node);
@@ -490,19 +492,19 @@ impl Inner {
         }
     }
 
-    /// Sends all durable marks and gaps to a node, because a node that has just started knows neither and each link
-    /// reports to only one node.
-    fn share_marks_and_gaps(&self, node: NodeId) {
+    /// Sends a node all gaps and all reports of how far other regions have durably mirrored each shard. A node that has
+    /// just started knows neither, and each link reports to only one node.
+    fn send_durability_and_gaps(&self, node: NodeId) {
         for (shard, region, mark) in self.durable_marks.all_marks() {
             self.send(node, durable_to_wire(shard, &region, mark));
         }
-        for gaps in self.gaps.all().chunks(MAX_GAPS_PER_MESSAGE) {
+        for gaps in self.gaps.all_gaps().chunks(MAX_GAPS_PER_MESSAGE) {
             self.send(node, v1::word::Word::Gaps(gaps::to_wire(gaps)));
         }
     }
 
-    /// Makes the local replicas that follow `node` find again where their log matches the leader's, because messages
-    /// may have been lost.
+    /// Makes the local followers of leader `node` re-check where their logs match the leader's, because messages may
+    /// have been lost.
     pub fn resync_followers(&self, node: NodeId) {
         let Some(host) = self.shard_host.get() else { return };
         let shards = host.all_shards();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::Stream;
 use meridian_batch::{BatchView, Producer, Sequence};
 use meridian_mirror::DurableMark;
-use meridian_shard::{Publish, PublishError, Rejection, RequestId, ShardHost, ShardTotals};
+use meridian_shard::{Publish, PublishError, PublishRejection, RequestId, ShardHost, ShardTotals};
 use meridian_types::{LeaderEpoch, NodeId, Partition, RegionName, Seq, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
@@ -52,7 +52,11 @@ impl v1::region_service_server::RegionService for RegionServer {
     ) -> Result<Response<Self::SpeakStream>, Status> {
         let (_, extensions, mut messages) = request.into_parts();
         let Some(Word::Hello(hello)) = messages.message().await?.and_then(|payload| payload.word) else {
-            return Err(ApiError::new(Reason::InvalidArgument, "the first message on a connection between nodes must be a Hello message").into());
+            return Err(ApiError::new(
+                Reason::InvalidArgument,
+                "the first message on a connection between nodes must be a Hello message",
+            )
+            .into());
         };
         let node = self.0.validate_region_peer(&hello, &extensions)?;
         if self.0.0.shard_host.get().is_none() {
@@ -116,7 +120,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             }
             let (shard, message) = convert::replica_message_from_wire(payload)?;
             if let Some(handle) = host.get(shard) {
-                handle.deliver(node, message).await;
+                handle.deliver_peer_message(node, message).await;
             }
         }
         Word::Heartbeat(heartbeat) => {
@@ -149,7 +153,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let epochs: Vec<_> = epochs.collect::<Result<_, DecodeError>>()?;
             let region = region.clone();
             tokio::spawn(async move {
-                let responses = elections::fence(&region, epochs).await;
+                let responses = elections::promise_epochs(&region, epochs).await;
                 let identity = &region.0.identity;
                 region.0.send(
                     node,
@@ -196,9 +200,9 @@ async fn handle_forwarded_publish(
     let pending_outcome = match decode_publish(publish) {
         Ok(publish) => match host.local_shard(publish.stream, publish.partition) {
             Some(shard) if region.has_recovered(shard.id) => shard.begin_publish(publish).await,
-            _ => Err(PublishError::Rejected(Rejection::NotLeader)),
+            _ => Err(PublishError::Rejected(PublishRejection::NotLeader)),
         },
-        Err(()) => Err(PublishError::Rejected(Rejection::NotLeader)),
+        Err(()) => Err(PublishError::Rejected(PublishRejection::NotLeader)),
     };
     let region = region.clone();
     tokio::spawn(async move {
@@ -213,11 +217,14 @@ async fn handle_forwarded_publish(
 
 /// Extracts what the shard needs from a batch that the forwarding node has already validated.
 fn decode_publish(publish: v1::ForwardPublish) -> Result<Publish, ()> {
-    let view = BatchView::new(&publish.batch).map_err(drop)?;
-    let event_count = u32::try_from(view.records_count()).map_err(drop)?;
-    let producer = Sequence::new(view.base_sequence()).filter(|_| view.producer_id().is_some());
-    let producer =
-        producer.map(|sequence| Producer { id: view.producer_id(), epoch: view.producer_epoch(), sequence });
+    let batch_view = BatchView::new(&publish.batch).map_err(drop)?;
+    let event_count = u32::try_from(batch_view.records_count()).map_err(drop)?;
+    let producer = Sequence::new(batch_view.base_sequence()).filter(|_| batch_view.producer_id().is_some());
+    let producer = producer.map(|sequence| Producer {
+        id: batch_view.producer_id(),
+        epoch: batch_view.producer_epoch(),
+        sequence,
+    });
     Ok(Publish {
         request: RequestId(0),
         tenant: TenantId(publish.tenant),
@@ -232,7 +239,9 @@ fn decode_publish(publish: v1::ForwardPublish) -> Result<Publish, ()> {
 
 fn record_durable_mark(region: &Region, durable: v1::RegionDurable) -> Result<(), DecodeError> {
     let name = RegionName::new(durable.region).map_err(|error| DecodeError(error.to_string()))?;
-    let mark = durable.mark.ok_or_else(|| DecodeError("another node sent a replication progress report without a position".to_owned()))?;
+    let mark = durable.mark.ok_or_else(|| {
+        DecodeError("another node sent a replication progress report without a position".to_owned())
+    })?;
     let shard = convert::shard_from_wire(mark.shard.as_ref())?;
     let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
     let totals = ShardTotals { events: mark.events, bytes: mark.bytes };

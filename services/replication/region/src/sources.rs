@@ -13,11 +13,11 @@ use crate::region::Region;
 pub fn remote_nodes(local_region: RegionName, catalog: CatalogHandle) -> KnownNodes {
     Arc::new(move || {
         let state = catalog.state();
-        let source = |node: &Arc<NodeRow>| {
+        let to_remote_source = |node: &Arc<NodeRow>| {
             let region = state.region(node.region)?.name.clone();
             (region != local_region).then_some(Source { region, node: node.id })
         };
-        state.nodes().filter_map(source).collect()
+        state.nodes().filter_map(to_remote_source).collect()
     })
 }
 

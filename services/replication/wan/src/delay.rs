@@ -54,8 +54,8 @@ impl Pipe {
     }
 }
 
-/// Forwards one direction. The sender's error or EOF reaches the receiver as EOF, after all data. An error at the
-/// receiver discards the data in flight and drops the sender's half, like a TCP reset.
+/// Copies bytes from `reader` to `writer`, each `delay` later. A read error or EOF is forwarded as EOF, after all data.
+/// A write error discards the data in flight and drops `reader`, like a TCP reset.
 async fn forward<R, W>(mut reader: R, mut writer: W, delay: Duration, window_bytes: usize)
 where
     R: AsyncRead + Unpin,

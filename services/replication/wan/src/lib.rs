@@ -106,7 +106,7 @@ pub enum WanStream {
     Delayed(DuplexStream),
 }
 
-/// Delegates a call to the inner stream of either variant.
+/// Delegates a call to the inner stream of either `WanStream` variant.
 macro_rules! either {
     ($self:expr, $stream:ident => $call:expr) => {
         match $self.get_mut() {

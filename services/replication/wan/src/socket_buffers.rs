@@ -23,13 +23,13 @@ const MAX_UNSENT_BYTES: u32 = 1024 * 1024;
 /// the option.
 #[allow(unsafe_code, reason = "no library has a name for this option")]
 fn limit_unsent_bytes(listener: &impl AsFd, bytes: u32) -> nix::Result<()> {
-    let value: libc::c_uint = bytes;
-    let (pointer, len) = ((&raw const value).cast(), size_of_val(&value) as libc::socklen_t);
-    let socket = listener.as_fd().as_raw_fd();
-    // SAFETY: the socket stays open while it is borrowed, and `value` is read only during the call.
-    let result =
-        unsafe { libc::setsockopt(socket, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, pointer, len) };
-    Errno::result(result).map(drop)
+    let option_value: libc::c_uint = bytes;
+    let (pointer, len) = ((&raw const option_value).cast(), size_of_val(&option_value) as libc::socklen_t);
+    let socket_fd = listener.as_fd().as_raw_fd();
+    // SAFETY: the socket stays open while it is borrowed, and `option_value` is read only during the call.
+    let return_code =
+        unsafe { libc::setsockopt(socket_fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, pointer, len) };
+    Errno::result(return_code).map(drop)
 }
 
 /// Enlarges the send buffer of the listener's connections to hold `bytes` of data, unless autotuning allows more.
@@ -54,15 +54,15 @@ const MAX_BUFFER_BYTES: usize = 1 << 30;
 /// The socket options and sysctls for either the send or the receive buffer.
 struct BufferKind<Option, Force> {
     size_option: Option,
-    /// The option that ignores the system's limit; it needs CAP_NET_ADMIN.
+    /// The socket option that sets the size regardless of the system's limit. It needs CAP_NET_ADMIN.
     force_option: Force,
-    /// The factor by which the kernel multiplies the requested size for its own overhead. It is 1 if some kernels give
-    /// data no more than the requested size.
+    /// The factor by which the kernel multiplies the requested size to allow for its own overhead. Set to 1 if, on some
+    /// kernels, the extra space is not usable for data.
     overhead_factor: usize,
     /// Ensures that the message about a low system limit is logged once, not for each connection.
     log_once: &'static Once,
     /// The sysctl that caps an explicitly set size. `autotune_sysctl` caps an autotuned size.
-    limit: &'static str,
+    limit_sysctl: &'static str,
     autotune_sysctl: &'static str,
 }
 
@@ -74,7 +74,7 @@ const SEND_BUFFER: BufferKind<SndBuf, SndBufForce> = BufferKind {
     force_option: SndBufForce,
     overhead_factor: 2,
     log_once: &SEND_LIMIT_LOGGED,
-    limit: "core/wmem_max",
+    limit_sysctl: "core/wmem_max",
     autotune_sysctl: "ipv4/tcp_wmem",
 };
 const RECEIVE_BUFFER: BufferKind<RcvBuf, RcvBufForce> = BufferKind {
@@ -82,7 +82,7 @@ const RECEIVE_BUFFER: BufferKind<RcvBuf, RcvBufForce> = BufferKind {
     force_option: RcvBufForce,
     overhead_factor: 1,
     log_once: &RECEIVE_LIMIT_LOGGED,
-    limit: "core/rmem_max",
+    limit_sysctl: "core/rmem_max",
     autotune_sysctl: "ipv4/tcp_rmem",
 };
 
@@ -92,29 +92,29 @@ where
     F: SetSockOpt<Val = usize> + Copy,
 {
     let bytes = bytes.min(MAX_BUFFER_BYTES);
-    let (limit, autotune_max) = (read_sysctl(buffer.limit, 0), read_sysctl(buffer.autotune_sysctl, 2));
+    let (limit, autotune_max) = (read_sysctl(buffer.limit_sysctl, 0), read_sysctl(buffer.autotune_sysctl, 2));
     // Set a size only if it exceeds the autotuning maximum, because setting one disables autotuning.
-    let is_larger = |cap: usize| {
+    let beats_autotuning = |cap: usize| {
         autotune_max.is_none_or(|autotune_max| {
             exceeds_autotuning(bytes.min(cap), buffer.overhead_factor, autotune_max)
         })
     };
-    if is_larger(usize::MAX) && setsockopt(socket, buffer.force_option, &bytes).is_ok() {
+    if beats_autotuning(usize::MAX) && setsockopt(socket, buffer.force_option, &bytes).is_ok() {
         return;
     }
     match limit {
-        Some(limit) if is_larger(limit) => {
+        Some(limit) if beats_autotuning(limit) => {
             if let Err(error) = setsockopt(socket, buffer.size_option, &bytes) {
-                tracing::debug!(%error, buffer.limit, "failed to resize a socket buffer; keeping the system default");
+                tracing::debug!(%error, buffer.limit_sysctl, "failed to resize a socket buffer; keeping the system default");
             }
         }
-        _ if is_larger(usize::MAX) => buffer.log_once.call_once(|| {
+        _ if beats_autotuning(usize::MAX) => buffer.log_once.call_once(|| {
             tracing::info!(
                 limit,
                 autotune_max,
                 "the system's socket buffer limit may cap throughput on long-distance links: raise \
                  net/{} to {bytes}",
-                buffer.limit
+                buffer.limit_sysctl
             );
         }),
         _ => {}
@@ -128,8 +128,8 @@ fn exceeds_autotuning(bytes: usize, overhead_factor: usize, autotune_max: usize)
 
 /// Reads the number at `index` in a sysctl under `/proc/sys/net`.
 fn read_sysctl(name: &str, index: usize) -> Option<usize> {
-    let text = std::fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?;
-    text.split_whitespace().nth(index)?.parse().ok()
+    let sysctl_text = std::fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?;
+    sysctl_text.split_whitespace().nth(index)?.parse().ok()
 }
 
 #[cfg(test)]

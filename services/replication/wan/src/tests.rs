@@ -20,15 +20,18 @@ fn delayed_pair(window_bytes: usize) -> (DuplexStream, DuplexStream) {
 #[tokio::test(start_paused = true)]
 async fn bytes_arrive_half_a_round_trip_later_in_each_direction() {
     let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
-    let start = Instant::now();
+    let started_at = Instant::now();
     let mut buffer = [0; 4];
     local.write_all(b"ping").await.unwrap();
     remote.read_exact(&mut buffer).await.unwrap();
-    let one_way = start.elapsed();
-    assert!(one_way >= ONE_WAY_DELAY && one_way <= ONE_WAY_DELAY + Duration::from_millis(2), "{one_way:?}");
+    let one_way_time = started_at.elapsed();
+    assert!(
+        one_way_time >= ONE_WAY_DELAY && one_way_time <= ONE_WAY_DELAY + Duration::from_millis(2),
+        "{one_way_time:?}"
+    );
     remote.write_all(b"pong").await.unwrap();
     local.read_exact(&mut buffer).await.unwrap();
-    let round_trip = start.elapsed();
+    let round_trip = started_at.elapsed();
     assert!(
         round_trip >= 2 * ONE_WAY_DELAY && round_trip <= 2 * ONE_WAY_DELAY + Duration::from_millis(4),
         "{round_trip:?}"
@@ -39,14 +42,14 @@ async fn bytes_arrive_half_a_round_trip_later_in_each_direction() {
 #[tokio::test(start_paused = true)]
 async fn preserves_spacing_between_writes() {
     let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
-    let start = Instant::now();
+    let started_at = Instant::now();
     local.write_all(b"a").await.unwrap();
     tokio::time::sleep(Duration::from_millis(10)).await;
     local.write_all(b"b").await.unwrap();
     assert_eq!(remote.read_u8().await.unwrap(), b'a');
-    let first_arrival = start.elapsed();
+    let first_arrival = started_at.elapsed();
     assert_eq!(remote.read_u8().await.unwrap(), b'b');
-    let second_arrival = start.elapsed();
+    let second_arrival = started_at.elapsed();
     assert!(
         second_arrival - first_arrival >= Duration::from_millis(9),
         "{first_arrival:?} {second_arrival:?}"
@@ -62,19 +65,19 @@ async fn streams_at_full_throughput_in_order() {
     let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
     const TOTAL_BYTES: usize = 24 << 20;
     let payload: Vec<u8> = (0..TOTAL_BYTES).map(|i| (i / 3 % 251) as u8).collect();
-    let expected = payload.clone();
-    let start = Instant::now();
-    let writer = tokio::spawn(async move {
+    let expected_payload = payload.clone();
+    let started_at = Instant::now();
+    let writer_task = tokio::spawn(async move {
         local.write_all(&payload).await.unwrap();
         local.shutdown().await.unwrap();
         local
     });
-    let mut received = Vec::new();
-    remote.read_to_end(&mut received).await.unwrap();
-    assert!(received == expected, "the bytes differ");
+    let mut received_bytes = Vec::new();
+    remote.read_to_end(&mut received_bytes).await.unwrap();
+    assert!(received_bytes == expected_payload, "the bytes differ");
     // The whole transfer takes one delay. A stop-and-wait window would take many.
-    assert!(start.elapsed() < 2 * ONE_WAY_DELAY, "{:?}", start.elapsed());
-    writer.await.unwrap();
+    assert!(started_at.elapsed() < 2 * ONE_WAY_DELAY, "{:?}", started_at.elapsed());
+    writer_task.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,13 +102,13 @@ async fn applies_backpressure_at_window_limit() {
 #[tokio::test(start_paused = true)]
 async fn delays_eof_until_after_data() {
     let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
-    let start = Instant::now();
+    let started_at = Instant::now();
     local.write_all(b"last words").await.unwrap();
     drop(local);
-    let mut received = Vec::new();
-    remote.read_to_end(&mut received).await.unwrap();
-    assert_eq!(received, b"last words");
-    assert!(start.elapsed() >= ONE_WAY_DELAY, "{:?}", start.elapsed());
+    let mut received_bytes = Vec::new();
+    remote.read_to_end(&mut received_bytes).await.unwrap();
+    assert_eq!(received_bytes, b"last words");
+    assert!(started_at.elapsed() >= ONE_WAY_DELAY, "{:?}", started_at.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,23 +140,23 @@ async fn detects_closed_remote_end() {
 async fn adds_configured_latency_over_real_sockets() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let echo = tokio::spawn(async move {
+    let echo_task = tokio::spawn(async move {
         let (mut socket, _) = listener.accept().await.unwrap();
         let (mut read, mut write) = socket.split();
         tokio::io::copy(&mut read, &mut write).await.unwrap();
     });
     let round_trip = Duration::from_millis(80);
-    let start = Instant::now();
+    let started_at = Instant::now();
     let mut stream = WanConnector::new(round_trip).connect(&address, None).await.unwrap();
-    assert!(start.elapsed() >= round_trip, "the handshake crosses the WAN too");
+    assert!(started_at.elapsed() >= round_trip, "the handshake crosses the WAN too");
     // On a loaded machine most round trips are slower, so check only the fastest.
     let upper_bound = round_trip + Duration::from_millis(60);
     let mut shortest_round_trip = Duration::MAX;
     for i in 0..100u8 {
-        let start = Instant::now();
+        let started_at = Instant::now();
         stream.write_all(&[i]).await.unwrap();
         assert_eq!(stream.read_u8().await.unwrap(), i);
-        shortest_round_trip = shortest_round_trip.min(start.elapsed());
+        shortest_round_trip = shortest_round_trip.min(started_at.elapsed());
         if i >= 4 && shortest_round_trip < upper_bound {
             break;
         }
@@ -164,7 +167,7 @@ async fn adds_configured_latency_over_real_sockets() {
     );
     stream.shutdown().await.unwrap();
     assert_eq!(stream.read(&mut [0; 1]).await.unwrap(), 0);
-    echo.await.unwrap();
+    echo_task.await.unwrap();
 }
 
 #[tokio::test]
@@ -174,8 +177,8 @@ async fn refused_connection_fails_after_round_trip() {
         listener.local_addr().unwrap().to_string()
     };
     let round_trip = Duration::from_millis(30);
-    let start = Instant::now();
+    let started_at = Instant::now();
     let error = WanConnector::new(round_trip).connect(&address, Some(1 << 20)).await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
-    assert!(start.elapsed() >= round_trip);
+    assert!(started_at.elapsed() >= round_trip);
 }

@@ -112,14 +112,15 @@ impl Group {
     /// Removes members whose session has expired. Events stored so far in their partitions are flagged as possible
     /// redeliveries, because those members may have processed more than they committed.
     fn expire_members(&mut self, now_ms: u64, latest_hlc: Hlc) {
-        let is_dead =
+        let is_session_expired =
             |member: &Member| now_ms >= member.last_heartbeat_ms.saturating_add(member.session_timeout_ms);
-        let expired_members = self.members.iter().filter(|(_, member)| is_dead(member));
+        let expired_members = self.members.iter().filter(|(_, member)| is_session_expired(member));
         let expired_members: Vec<String> = expired_members.map(|(name, _)| name.clone()).collect();
         for name in expired_members {
             self.members.remove(&name);
-            let owned = self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&name));
-            owned.for_each(|assignment| assignment.redelivered_before = Hlc(latest_hlc.0 + 1));
+            let owned_assignments =
+                self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&name));
+            owned_assignments.for_each(|assignment| assignment.redelivered_before = Hlc(latest_hlc.0 + 1));
             self.unassign(|assignment| assignment.is_owned_by(&name));
         }
     }
@@ -149,17 +150,17 @@ impl Group {
         self.generation += 1;
     }
 
-    /// Balances partition counts to within one, moving as few partitions as possible.
+    /// Rebalances partitions so that the members' counts differ by at most one, moving as few partitions as possible.
     fn rebalance(&mut self) {
-        let with_count = |member: &String| {
+        let with_partition_count = |member: &String| {
             let retained_count = self
                 .assignments
                 .iter()
                 .filter(|assignment| assignment.is_owned_by(member) && !assignment.is_revoked);
             (retained_count.count(), member.clone())
         };
-        let mut members: Vec<(usize, String)> = self.members.keys().map(with_count).collect();
-        // The members with the most partitions keep the remainder.
+        let mut members: Vec<(usize, String)> = self.members.keys().map(with_partition_count).collect();
+        // If the partitions do not divide evenly, the members that already own the most get one extra each.
         members.sort_by_key(|(retained_count, _)| std::cmp::Reverse(*retained_count));
         let (partitions, member_count) = (self.assignments.len(), members.len().max(1));
         let mut has_changed = false;
@@ -185,7 +186,7 @@ impl Group {
     pub(super) fn assigned_partitions(&self, member: &str) -> Vec<v1::AssignedPartition> {
         let assignments =
             (0..).zip(&self.assignments).filter(|(_, assignment)| assignment.is_owned_by(member));
-        let row = |(partition, assignment): (u32, &Assignment)| v1::AssignedPartition {
+        let assignment_to_wire = |(partition, assignment): (u32, &Assignment)| v1::AssignedPartition {
             partition,
             epoch: assignment.epoch,
             give_up: assignment.is_revoked,
@@ -193,7 +194,7 @@ impl Group {
             // Always 0, because the fake bus has no other region.
             repeated_region: 0,
         };
-        assignments.map(row).collect()
+        assignments.map(assignment_to_wire).collect()
     }
 
     /// Stores a member's committed positions, and returns the partitions that it no longer owns.
@@ -208,10 +209,14 @@ impl Group {
     ) -> Vec<u32> {
         self.expire_members(now_ms, latest_hlc);
         self.last_commit_ms = now_ms;
-        let assigned = fixed_assignment.unwrap_or_else(|| self.assigned_partitions(&request.member));
+        let current_assignment =
+            fixed_assignment.unwrap_or_else(|| self.assigned_partitions(&request.member));
         let mut lost_partitions = Vec::new();
         for claim in &request.holds {
-            if !assigned.iter().any(|row| (row.partition, row.epoch) == (claim.partition, claim.epoch)) {
+            if !current_assignment
+                .iter()
+                .any(|row| (row.partition, row.epoch) == (claim.partition, claim.epoch))
+            {
                 lost_partitions.push(claim.partition);
                 continue;
             }

@@ -12,9 +12,9 @@ pub struct Hooks {
     pub ignores_filters: bool,
     /// Leaves heartbeats unanswered.
     pub mutes_heartbeats: bool,
-    /// Responds to every settlement with `LEASE_LOST`.
+    /// Makes the server reject every ack, nack or extension of a queue lease with `LEASE_LOST`.
     pub loses_leases: bool,
-    /// The partitions of every group member. Change it with `InMemoryServer::reassign`.
+    /// The fixed partition assignment that every group member receives. Change it with `InMemoryServer::reassign`.
     pub assignment: Vec<v1::AssignedPartition>,
     /// The heartbeats received, oldest first.
     pub heartbeats: Vec<v1::HeartbeatRequest>,

@@ -81,7 +81,7 @@ pub(super) fn effective_settings(
     stream: &str,
     queue: &str,
 ) -> Result<v1::QueueSettings, ApiError> {
-    let invalid = |message: &str| Err(ApiError::new(Reason::InvalidArgument, message));
+    let invalid_argument = |message: &str| Err(ApiError::new(Reason::InvalidArgument, message));
     let or_default = |value: u64, default: u64| if value == 0 { default } else { value };
     let dead_letters = match settings.dead_letters.as_str() {
         "" => format!("{stream}.{}.dead", queue.replace('.', "_")),
@@ -95,16 +95,18 @@ pub(super) fn effective_settings(
         ..settings
     };
     if !(SECOND_MS..=MAX_LEASE_MS).contains(&settings.lease_ms) {
-        return invalid("lease_ms must be between 1 s and 12 h");
+        return invalid_argument("lease_ms must be between 1 s and 12 h");
     }
     if settings.max_tries > MAX_TRIES {
-        return invalid("max_tries must be at most 1,000");
+        return invalid_argument("max_tries must be at most 1,000");
     }
     if settings.delay_ms.max(settings.retry_after_ms) > MAX_DELAY_MS {
-        return invalid("delay_ms and retry_after_ms must be at most 15 min");
+        return invalid_argument("delay_ms and retry_after_ms must be at most 15 min");
     }
     if settings.dead_letters == stream {
-        return invalid("dead_letters must not be the queue's own stream: events would loop forever");
+        return invalid_argument(
+            "dead_letters must not be the queue's own stream: events would loop forever",
+        );
     }
     Ok(settings)
 }
@@ -155,16 +157,16 @@ impl Queue {
     /// Leases ready events to a worker.
     pub(super) fn lease(&mut self, request: &v1::ReceiveRequest, now_ms: u64) -> Vec<v1::LeasedEvent> {
         let lease_ms = if request.lease_ms == 0 { self.settings.lease_ms } else { request.lease_ms };
-        let limit = (request.max_events as usize).clamp(1, MAX_EVENTS_PER_CALL);
+        let max_events = (request.max_events as usize).clamp(1, MAX_EVENTS_PER_CALL);
         let mut seen_keys = HashSet::new();
         let mut leased_events = Vec::new();
-        let is_requested = |lane: v1::Lane| request.lanes.is_empty() || request.lanes.contains(&lane);
+        let is_requested_lane = |lane: v1::Lane| request.lanes.is_empty() || request.lanes.contains(&lane);
         for queued_event in self
             .events
             .values_mut()
-            .filter(|queued_event| !queued_event.is_dead() && is_requested(queued_event.lane.into()))
+            .filter(|queued_event| !queued_event.is_dead() && is_requested_lane(queued_event.lane.into()))
         {
-            if leased_events.len() == limit {
+            if leased_events.len() == max_events {
                 break;
             }
             let is_first_of_key = match &queued_event.event.key {
@@ -194,10 +196,10 @@ impl Queue {
 
     /// Applies the outcome of a leased event. Returns false if the lease is no longer valid.
     pub(super) fn settle(&mut self, settlement: v1::Settlement, now_ms: u64) -> bool {
-        let is_match = |queued_event: &QueuedEvent| {
+        let has_lease_token = |queued_event: &QueuedEvent| {
             queued_event.lease_token == settlement.lease && !queued_event.is_dead()
         };
-        let matching_event = self.events.iter_mut().find(|(_, queued_event)| is_match(queued_event));
+        let matching_event = self.events.iter_mut().find(|(_, queued_event)| has_lease_token(queued_event));
         let Some((&id, queued_event)) = matching_event.filter(|_| !settlement.lease.is_empty()) else {
             return false;
         };
@@ -218,8 +220,8 @@ impl Queue {
             Some(Outcome::GiveBack(nack)) => {
                 let backoff_ms =
                     self.settings.retry_after_ms.saturating_mul(1 << (queued_event.tries - 1).min(20));
-                let delay = nack.delay_ms.unwrap_or(backoff_ms.min(MAX_DELAY_MS));
-                self.record_failure(id, nack.reason, Some(now_ms + delay));
+                let retry_delay_ms = nack.delay_ms.unwrap_or(backoff_ms.min(MAX_DELAY_MS));
+                self.record_failure(id, nack.reason, Some(now_ms + retry_delay_ms));
             }
             Some(Outcome::Reject(reason)) => self.record_failure(id, reason, None),
         }
@@ -263,12 +265,13 @@ impl Queue {
 
     /// Reports an event's state in the queue and the reason for it.
     pub(super) fn explain(&self, lane: Lane, offset: Offset, now_ms: u64) -> v1::GetQueuedEventResponse {
-        let is_match =
+        let is_requested_event =
             |queued_event: &QueuedEvent| queued_event.lane == lane && queued_event.event.offset == offset.0;
-        let Some((id, queued_event)) = self.events.iter().find(|(_, queued_event)| is_match(queued_event))
+        let Some((id, queued_event)) =
+            self.events.iter().find(|(_, queued_event)| is_requested_event(queued_event))
         else {
-            let is_ingested = offset < self.cursor.next(ORIGIN, lane.partition);
-            let state = if is_ingested { EventState::Done } else { EventState::Unspecified };
+            let has_entered_queue = offset < self.cursor.next(ORIGIN, lane.partition);
+            let state = if has_entered_queue { EventState::Done } else { EventState::Unspecified };
             return v1::GetQueuedEventResponse { state: state.into(), ..Default::default() };
         };
         let response = v1::GetQueuedEventResponse {
@@ -276,8 +279,10 @@ impl Queue {
             reason: queued_event.last_failure_reason.clone(),
             ..v1::GetQueuedEventResponse::default()
         };
-        let is_earlier = |other: &QueuedEvent| !other.is_dead() && other.event.key == queued_event.event.key;
-        let blocking_event = self.events.range(..*id).map(|(_, other)| other).find(|other| is_earlier(other));
+        let is_live_same_key =
+            |other: &QueuedEvent| !other.is_dead() && other.event.key == queued_event.event.key;
+        let blocking_event =
+            self.events.range(..*id).map(|(_, other)| other).find(|other| is_live_same_key(other));
         let blocking_event =
             blocking_event.filter(|_| self.settings.ordered_by_key && queued_event.event.key.is_some());
         match &queued_event.state {

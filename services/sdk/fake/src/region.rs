@@ -67,8 +67,8 @@ impl Region {
             match self.with_state(&mut poll)? {
                 PollResult::Ready(result) => return Ok(result),
                 PollResult::RetryAt(retry_at) => {
-                    let wait = Duration::from_millis(retry_at.saturating_sub(self.now_ms()));
-                    let _ = tokio::time::timeout(wait, change_rx.changed()).await;
+                    let retry_delay = Duration::from_millis(retry_at.saturating_sub(self.now_ms()));
+                    let _ = tokio::time::timeout(retry_delay, change_rx.changed()).await;
                 }
             }
         }
@@ -136,7 +136,7 @@ impl State {
         Ok(stream)
     }
 
-    /// Creates a stream. The flag is false if it already existed.
+    /// Creates a stream. The returned flag is `false` if the stream already existed.
     pub(super) fn create_stream(
         &mut self,
         stream_ref: Option<&v1::StreamRef>,
@@ -159,7 +159,7 @@ impl State {
             ));
         }
         self.last_stream_id += 1;
-        let row = v1::Stream {
+        let stream_metadata = v1::Stream {
             id: self.last_stream_id,
             name: stream_ref.cloned(),
             settings: Some(settings),
@@ -167,8 +167,8 @@ impl State {
             version: 1,
             ..v1::Stream::default()
         };
-        self.streams.insert(stream_key(stream_ref), Stream::new(row.clone()));
-        Ok((row, true))
+        self.streams.insert(stream_key(stream_ref), Stream::new(stream_metadata.clone()));
+        Ok((stream_metadata, true))
     }
 
     pub(super) fn update_stream(&mut self, request: v1::UpdateStreamRequest) -> Result<v1::Stream, ApiError> {
@@ -222,12 +222,12 @@ impl State {
         }
         let stream =
             self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
-        let published = stream.publish(request, hlc)?;
+        let published_batch = stream.publish(request, hlc)?;
         (self.hlc, self.change_count) = (hlc, self.change_count + 1);
-        Ok(published)
+        Ok(published_batch)
     }
 
-    /// Appends a batch of any origin, without waking readers.
+    /// Appends a batch as if it were mirrored from another region, without waking readers.
     pub(super) fn append_mirrored(
         &mut self,
         stream_ref: Option<&v1::StreamRef>,
@@ -242,7 +242,7 @@ impl State {
             .mirror(lane, batch, self.hlc)
     }
 
-    /// Logs a call in the hooks. Returns whether there are hooks.
+    /// Records a call in the test hooks' call log. Returns `false` if no hooks are installed.
     pub(super) fn record_call(&mut self, log: impl FnOnce(&mut Hooks)) -> bool {
         let Some(hooks) = &mut self.hooks else { return false };
         log(hooks);
@@ -250,7 +250,7 @@ impl State {
         true
     }
 
-    /// Returns whether there are hooks and `switch` is on.
+    /// Returns whether test hooks are installed and the fault flag that `switch` selects is on.
     pub(super) fn is_hook_enabled(&self, switch: impl FnOnce(&Hooks) -> bool) -> bool {
         self.hooks.as_ref().is_some_and(switch)
     }
@@ -262,16 +262,16 @@ impl State {
         now_ms: u64,
     ) -> Result<v1::HeartbeatResponse, ApiError> {
         let stream = find_stream(&self.streams, request.stream.as_ref())?;
-        let key = (stream.id(), request.group.clone());
-        if self.queues.contains_key(&key) {
+        let group_key = (stream.id(), request.group.clone());
+        if self.queues.contains_key(&group_key) {
             let message = format!("{} is a work queue, not a consumer group", request.group);
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
-        let group = match self.groups.entry(key) {
+        let group = match self.groups.entry(group_key) {
             Entry::Occupied(existing) => existing.into_mut(),
             Entry::Vacant(slot) => {
-                let start = stream.start_cursor(&parse_start(request.start.as_ref())?)?;
-                slot.insert(Group::new(request.scope(), start, now_ms))
+                let start_cursor = stream.start_cursor(&parse_start(request.start.as_ref())?)?;
+                slot.insert(Group::new(request.scope(), start_cursor, now_ms))
             }
         };
         if request.scope() != v1::GroupScope::Unspecified && request.scope() != group.scope {
@@ -306,11 +306,11 @@ impl State {
     }
 
     fn group(&mut self, (stream_ref, name): (Option<&v1::StreamRef>, &str)) -> Result<&mut Group, ApiError> {
-        let key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
-        self.groups.get_mut(&key).ok_or_else(|| group_not_found(name))
+        let group_key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
+        self.groups.get_mut(&group_key).ok_or_else(|| group_not_found(name))
     }
 
-    /// Creates a group. The flag is true if it already existed.
+    /// Creates a group. The returned flag is `true` if the group already existed.
     pub(super) fn create_group(
         &mut self,
         request: &v1::CreateGroupRequest,
@@ -327,9 +327,9 @@ impl State {
             return Ok((existing, true));
         }
         let stream = find_stream(&self.streams, stream_ref.0)?;
-        let start = stream.start_cursor(&parse_start(request.start.as_ref())?)?;
-        let key = (stream.id(), request.group.clone());
-        self.groups.insert(key, Group::new(request.scope(), start, now_ms));
+        let start_cursor = stream.start_cursor(&parse_start(request.start.as_ref())?)?;
+        let group_key = (stream.id(), request.group.clone());
+        self.groups.insert(group_key, Group::new(request.scope(), start_cursor, now_ms));
         Ok((self.describe_group(stream_ref, now_ms)?, false))
     }
 
@@ -340,8 +340,8 @@ impl State {
         now_ms: u64,
     ) -> Result<v1::Group, ApiError> {
         let stream = find_stream(&self.streams, stream_ref)?;
-        let key = (stream.id(), name.to_owned());
-        let description = match (self.groups.get(&key), self.queues.get_mut(&key)) {
+        let group_key = (stream.id(), name.to_owned());
+        let description = match (self.groups.get(&group_key), self.queues.get_mut(&group_key)) {
             (Some(group), _) => group.describe(stream, now_ms),
             (None, Some(queue)) => {
                 queue.sync(stream, now_ms);
@@ -358,17 +358,19 @@ impl State {
         stream_ref: Option<&v1::StreamRef>,
         now_ms: u64,
     ) -> Vec<v1::GroupSummary> {
-        let is_selected = |row: &v1::Stream| {
+        let is_requested_stream = |row: &v1::Stream| {
             stream_ref.is_none_or(|stream_ref| stream_ref.stream.is_empty())
                 || row.name.as_ref() == stream_ref
         };
-        let rows = self.streams.values().map(|stream| &stream.metadata).filter(|row| is_selected(row));
+        let requested_streams =
+            self.streams.values().map(|stream| &stream.metadata).filter(|row| is_requested_stream(row));
         let streams: Vec<(StreamId, Option<v1::StreamRef>)> =
-            rows.map(|row| (StreamId(row.id), row.name.clone())).collect();
-        let keys: Vec<(StreamId, String)> = self.groups.keys().chain(self.queues.keys()).cloned().collect();
+            requested_streams.map(|row| (StreamId(row.id), row.name.clone())).collect();
+        let group_keys: Vec<(StreamId, String)> =
+            self.groups.keys().chain(self.queues.keys()).cloned().collect();
         let mut summaries = Vec::new();
         for (id, stream) in &streams {
-            for (_, name) in keys.iter().filter(|(stream_ref, _)| stream_ref == id) {
+            for (_, name) in group_keys.iter().filter(|(stream_ref, _)| stream_ref == id) {
                 let Ok(group) = self.describe_group((stream.as_ref(), name), now_ms) else { continue };
                 summaries.push(v1::GroupSummary {
                     members: group.members.len() as u32,
@@ -392,8 +394,8 @@ impl State {
     ) -> Result<(Cursor, Cursor), ApiError> {
         let stream = find_stream(&self.streams, request.stream.as_ref())?;
         let new_cursor = stream.start_cursor(&parse_start(request.to.as_ref())?)?;
-        let key = (stream.id(), request.group.clone());
-        if let Some(queue) = self.queues.get_mut(&key) {
+        let group_key = (stream.id(), request.group.clone());
+        if let Some(queue) = self.queues.get_mut(&group_key) {
             let previous_cursor = queue.cursor().clone();
             if !request.dry_run {
                 queue.reset(new_cursor.clone())?;
@@ -401,7 +403,7 @@ impl State {
             }
             return Ok((previous_cursor, new_cursor));
         }
-        let group = self.groups.get_mut(&key).ok_or_else(|| group_not_found(&request.group))?;
+        let group = self.groups.get_mut(&group_key).ok_or_else(|| group_not_found(&request.group))?;
         let previous_cursor = group.committed_cursor.clone();
         if !request.dry_run {
             group.reset(new_cursor.clone(), now_ms)?;
@@ -414,45 +416,45 @@ impl State {
         stream_ref: Option<&v1::StreamRef>,
         name: &str,
     ) -> Result<(), ApiError> {
-        let key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
-        match (self.groups.get(&key), self.queues.get(&key)) {
+        let group_key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
+        match (self.groups.get(&group_key), self.queues.get(&group_key)) {
             (Some(group), _) => group.ensure_no_members()?,
             (None, Some(queue)) => queue.ensure_no_leases()?,
             (None, None) => return Err(group_not_found(name)),
         }
-        self.groups.remove(&key);
-        self.queues.remove(&key);
+        self.groups.remove(&group_key);
+        self.queues.remove(&group_key);
         Ok(())
     }
 
-    /// Creates a queue or changes its settings. The flag is true if it already existed.
+    /// Creates a queue or changes its settings. The returned flag is `true` if the queue already existed.
     pub(super) fn put_queue(
         &mut self,
         (stream_ref, name): (Option<&v1::StreamRef>, &str),
         settings: v1::QueueSettings,
-        start: &StartFrom,
+        start_cursor: &StartFrom,
         now_ms: u64,
     ) -> Result<(v1::QueueSettings, bool), ApiError> {
         let stream = find_stream(&self.streams, stream_ref)?;
-        let key = (stream.id(), name.to_owned());
-        if self.groups.contains_key(&key) {
+        let group_key = (stream.id(), name.to_owned());
+        if self.groups.contains_key(&group_key) {
             return Err(not_a_queue_error(name));
         }
         let settings =
             effective_settings(settings, stream_ref.map_or("", |stream_ref| &stream_ref.stream), name)?;
-        let existed = match self.queues.get_mut(&key) {
+        let already_existed = match self.queues.get_mut(&group_key) {
             Some(queue) => {
                 queue.settings = settings.clone();
                 true
             }
             None => {
-                let start = stream.start_cursor(start)?;
-                self.queues.insert(key, Queue::new(settings.clone(), start, now_ms));
+                let start_cursor = stream.start_cursor(start_cursor)?;
+                self.queues.insert(group_key, Queue::new(settings.clone(), start_cursor, now_ms));
                 false
             }
         };
         self.change_count += 1;
-        Ok((settings, existed))
+        Ok((settings, already_existed))
     }
 
     /// Creates a queue with default settings, unless a queue or group has that name.
@@ -461,8 +463,8 @@ impl State {
         (stream_ref, name): (Option<&v1::StreamRef>, &str),
         now_ms: u64,
     ) -> Result<(), ApiError> {
-        let key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
-        if !self.groups.contains_key(&key) && !self.queues.contains_key(&key) {
+        let group_key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
+        if !self.groups.contains_key(&group_key) && !self.queues.contains_key(&group_key) {
             self.put_queue((stream_ref, name), v1::QueueSettings::default(), &StartFrom::Start, now_ms)?;
         }
         Ok(())
@@ -476,11 +478,11 @@ impl State {
         action: impl FnOnce(&mut Queue) -> T,
     ) -> Result<T, ApiError> {
         let stream = find_stream(&self.streams, stream_ref)?;
-        let key = (stream.id(), name.to_owned());
-        if self.groups.contains_key(&key) {
+        let group_key = (stream.id(), name.to_owned());
+        if self.groups.contains_key(&group_key) {
             return Err(not_a_queue_error(name));
         }
-        let queue = self.queues.get_mut(&key).ok_or_else(|| group_not_found(name))?;
+        let queue = self.queues.get_mut(&group_key).ok_or_else(|| group_not_found(name))?;
         // With hooks, leases never expire, so that a slow test sees no redelivery.
         queue.sync(stream, if self.hooks.is_some() { 0 } else { now_ms });
         let result = action(queue);
@@ -511,15 +513,15 @@ impl State {
         }
         for DeadLetter { lane, event, tries, reason } in dead_letters {
             let Lane { stream, partition, origin: Origin { region, incarnation } } = lane;
-            let dead_headers = [
+            let dead_letter_headers = [
                 ("lane", format!("{stream}/{partition}/{region}/{incarnation}")),
                 ("offset", event.offset.to_string()),
                 ("group", queue.to_owned()),
                 ("tries", tries.to_string()),
                 ("reason", reason),
             ];
-            let dead_headers = dead_headers.map(|(key, value)| Header {
-                key: format!("meridian-dead-{key}"),
+            let dead_letter_headers = dead_letter_headers.map(|(group_key, value)| Header {
+                key: format!("meridian-dead-{group_key}"),
                 value: Some(value.into()),
             });
             let original_headers =
@@ -527,7 +529,7 @@ impl State {
             let event = Event {
                 key: event.key,
                 value: event.value,
-                headers: original_headers.chain(dead_headers).collect(),
+                headers: original_headers.chain(dead_letter_headers).collect(),
                 timestamp: Timestamp(event.timestamp_ms),
             };
             let mut batch = BatchBuilder::new(Codec::None);
@@ -550,9 +552,9 @@ pub(super) fn parse_cursor(bytes: &[u8]) -> Result<Cursor, ApiError> {
     Cursor::from_bytes(bytes).map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))
 }
 
-fn parse_start(start: Option<&v1::GroupStart>) -> Result<StartFrom, ApiError> {
+fn parse_start(start_cursor: Option<&v1::GroupStart>) -> Result<StartFrom, ApiError> {
     use v1::group_start::From;
-    Ok(match start.and_then(|start| start.from.as_ref()) {
+    Ok(match start_cursor.and_then(|start_cursor| start_cursor.from.as_ref()) {
         None | Some(From::Earliest(_)) => StartFrom::Start,
         Some(From::Latest(_)) => StartFrom::End,
         Some(From::TimeMs(time)) => StartFrom::Time(Timestamp(*time)),

@@ -145,13 +145,13 @@ impl Stream {
             StartFrom::Start => Ok(Cursor::start(self.id())),
             StartFrom::End => Ok(self.end_cursor()),
             StartFrom::Time(time) => Ok(self.cursor_at(|log| {
-                let reaches_time = |stored_batch: &&StoredBatch| {
+                let reaches_start_time = |stored_batch: &&StoredBatch| {
                     let view = BatchView::new(&stored_batch.bytes);
                     view.is_ok_and(|view| view.max_timestamp().unsigned_abs() >= time.0)
                 };
                 log.batches
                     .iter()
-                    .find(reaches_time)
+                    .find(reaches_start_time)
                     .map_or(log.end_offset, |stored_batch| stored_batch.base_offset)
             })),
             StartFrom::Cursor(cursor) if cursor.stream == self.id() => Ok(cursor.clone()),
@@ -171,7 +171,7 @@ impl Stream {
     ) -> Result<v1::PublishedBatch, ApiError> {
         let event_bytes =
             self.metadata.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
-        let info = validate(&request.batch, &Limits { event_bytes, ..Limits::DEFAULT })
+        let batch_info = validate(&request.batch, &Limits { event_bytes, ..Limits::DEFAULT })
             .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
         let (lane, partitions) = (self.lane(request.partition), self.partitions());
         let log = self.logs.get_mut(&(lane.partition, ORIGIN)).ok_or_else(|| {
@@ -181,9 +181,11 @@ impl Stream {
             );
             ApiError::new(Reason::NoSuchPartition, message)
         })?;
-        let original_position = info.producer.and_then(|producer| {
-            let mut recent = log.sessions.get(&producer.id)?.recent_batches.iter();
-            recent.find(|(first, ..)| *first == producer.sequence).map(|(_, base, hlc)| (*base, *hlc))
+        let original_position = batch_info.producer.and_then(|producer| {
+            let mut recent_batches = log.sessions.get(&producer.id)?.recent_batches.iter();
+            recent_batches
+                .find(|(first_position, ..)| *first_position == producer.sequence)
+                .map(|(_, base, hlc)| (*base, *hlc))
         });
         if original_position.is_none() && request.partitions > 0 && request.partitions < partitions {
             let error = ApiError::new(Reason::PartitionsChanged, "partitions were added to the stream");
@@ -191,12 +193,12 @@ impl Stream {
         }
         let (base, hlc) = original_position.unwrap_or((log.end_offset, hlc));
         if original_position.is_none() {
-            if let Some(producer) = info.producer {
-                log.advance_session(producer, info.events, hlc)?;
+            if let Some(producer) = batch_info.producer {
+                log.advance_session(producer, batch_info.events, hlc)?;
             }
-            log.append(request.batch.clone(), info.events, hlc);
+            log.append(request.batch.clone(), batch_info.events, hlc);
         }
-        let first = v1::Position {
+        let first_position = v1::Position {
             lane: Some(lane.into()),
             offset: base.0,
             hlc: hlc.0,
@@ -204,8 +206,8 @@ impl Stream {
             missing_regions: 0,
         };
         Ok(v1::PublishedBatch {
-            first: Some(first),
-            events: info.events,
+            first: Some(first_position),
+            events: batch_info.events,
             duplicate: original_position.is_some(),
         })
     }
@@ -217,7 +219,7 @@ impl Stream {
             .logs
             .iter()
             .filter(|((partition, _), _)| partitions.is_empty() || partitions.contains(&partition.0));
-        let candidates = logs.filter_map(|(&(partition, origin), log)| {
+        let next_batch_per_lane = logs.filter_map(|(&(partition, origin), log)| {
             let next_offset = read_cursor.next(origin, partition);
             let stored_batch = log
                 .batches
@@ -225,7 +227,7 @@ impl Stream {
             Some((Lane { stream: self.id(), partition, origin }, next_offset, stored_batch))
         });
         let (lane, next_offset, stored_batch) =
-            candidates.min_by_key(|(.., stored_batch)| stored_batch.hlc)?;
+            next_batch_per_lane.min_by_key(|(.., stored_batch)| stored_batch.hlc)?;
         read_cursor.set(lane.origin, lane.partition, stored_batch.end_offset());
         Some(stored_batch.to_batch(lane, next_offset))
     }
@@ -255,7 +257,7 @@ impl Stream {
         lanes
     }
 
-    /// Flips a bit in each batch for whose lane and base offset `filter` returns true.
+    /// Corrupts the batches that `filter` selects by lane and base offset, flipping one bit in each.
     pub(super) fn corrupt(&mut self, filter: impl Fn(Lane, Offset) -> bool) {
         let stream = self.id();
         for (&(partition, origin), log) in &mut self.logs {

@@ -36,9 +36,9 @@ impl InMemoryServer {
 
     /// Waits until the hooks satisfy `condition`.
     pub async fn until(&self, condition: impl Fn(&Hooks) -> bool) {
-        let mut changes = self.region.subscribe();
+        let mut change_rx = self.region.subscribe();
         while !self.region.with_state(|state, _| state.is_hook_enabled(&condition)) {
-            let _ = changes.changed().await;
+            let _ = change_rx.changed().await;
         }
     }
 

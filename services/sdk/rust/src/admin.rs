@@ -282,11 +282,11 @@ impl Admin {
     pub async fn trim_stream(&self, stream: &str, before: &Cursor) -> Result<(), SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::TrimStreamRequest { stream, before: before.to_bytes().into() };
-        let call = |channel| {
+        let send_trim_request = |channel| {
             let request = request.clone();
             async move { streams(channel).trim_stream(request).await }
         };
-        self.call(call).await.map(|_| ())
+        self.call(send_trim_request).await.map(|_| ())
     }
 
     /// Lists the stream deletions that some node may not have applied yet, and any events in this region that were

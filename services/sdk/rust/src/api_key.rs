@@ -68,15 +68,15 @@ pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
         return Err(ApiKeyError::Itself(key.id()));
     }
     let read_error = |source| ApiKeyError::Read { file: file.to_owned(), source };
-    let mut handle = File::open(file).map_err(read_error)?;
-    let mut bytes = Vec::new();
-    handle.by_ref().take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes).map_err(read_error)?;
+    let mut key_file = File::open(file).map_err(read_error)?;
+    let mut file_bytes = Vec::new();
+    key_file.by_ref().take(MAX_KEY_FILE_BYTES).read_to_end(&mut file_bytes).map_err(read_error)?;
     // Parse before checking permissions, which are irrelevant if the file is not a key.
-    let text =
-        meridian_files::decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
-    let key = text.trim().parse::<ApiKey>();
+    let key_text = meridian_files::decode_text(&file_bytes)
+        .unwrap_or_else(|_| String::from_utf8_lossy(&file_bytes).into_owned());
+    let key = key_text.trim().parse::<ApiKey>();
     let key = key.map_err(|source| ApiKeyError::NoKey { place: file.display().to_string(), source })?;
-    if let Some(mode) = meridian_files::exposed_mode(&handle, file).map_err(read_error)? {
+    if let Some(mode) = meridian_files::exposed_mode(&key_file, file).map_err(read_error)? {
         return Err(ApiKeyError::Open { file: file.to_owned(), mode });
     }
     Ok(key)
@@ -120,11 +120,12 @@ mod tests {
         let file = dir.path().join("key");
         let key = ApiKey::new(KeyId(7), [1; 32]);
         std::fs::write(&file, format!("{}\n", key.reveal())).unwrap();
-        let mode = |mode| std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
-        mode(0o644);
+        let set_mode =
+            |set_mode| std::fs::set_permissions(&file, std::fs::Permissions::from_mode(set_mode)).unwrap();
+        set_mode(0o644);
         let error = read_api_key(&file).unwrap_err().to_string();
         assert!(error.contains("chmod 600") && error.contains("644"), "{error}");
-        mode(0o600);
+        set_mode(0o600);
         assert_eq!(read_api_key(&file).unwrap().reveal(), key.reveal());
         std::fs::write(&file, "hunter2").unwrap();
         let error = read_api_key(&file).unwrap_err().to_string();

@@ -5,8 +5,8 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-/// Generates retry delays. Each is random between half and all of a ceiling that doubles up to `max_delay`, so that
-/// clients that failed together do not retry together.
+/// Generates retry delays with exponential backoff, up to `max_delay`. Each delay is randomly shortened by up to half,
+/// to keep clients from retrying in lockstep.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     min_delay: Duration,

@@ -63,12 +63,12 @@ impl Admin {
         let mut merged_state = v1::GroupState::default();
         loop {
             let response = call!(self.backups, get_group_state, request)?;
-            let state = response.state.unwrap_or_default();
-            merged_state.settings = state.settings;
-            merged_state.handled.extend(state.handled);
-            merged_state.committed_partitions.extend(state.committed_partitions);
-            merged_state.lost.extend(state.lost);
-            merged_state.jobs.extend(state.jobs);
+            let page_state = response.state.unwrap_or_default();
+            merged_state.settings = page_state.settings;
+            merged_state.handled.extend(page_state.handled);
+            merged_state.committed_partitions.extend(page_state.committed_partitions);
+            merged_state.lost.extend(page_state.lost);
+            merged_state.jobs.extend(page_state.jobs);
             request.page = response.next_page;
             if request.page.is_none() {
                 return Ok(merged_state);
@@ -88,26 +88,27 @@ impl Admin {
         done: &[v1::OffsetRange],
         jobs: &[v1::StoredJob],
     ) -> Result<u64, SdkError> {
-        /// Ranges or jobs per request, and events per range.
+        /// The maximum number of ranges or jobs in one request, and of events in one range.
         const CHUNK_SIZE: usize = 1000;
         let stream = Some(self.client().stream_ref(stream).await?);
-        let template = v1::RestoreQueueRequest { stream, group: queue.to_owned(), ..Default::default() };
+        let request_template =
+            v1::RestoreQueueRequest { stream, group: queue.to_owned(), ..Default::default() };
         let mut split_ranges = Vec::new();
         for range in done {
-            let range_from = |first: u64| v1::OffsetRange {
+            let chunk_starting_at = |first: u64| v1::OffsetRange {
                 first,
                 next: range.next.min(first + CHUNK_SIZE as u64),
                 ..*range
             };
-            split_ranges.extend((range.first..range.next).step_by(CHUNK_SIZE).map(range_from));
+            split_ranges.extend((range.first..range.next).step_by(CHUNK_SIZE).map(chunk_starting_at));
         }
         let mut redelivered_count = 0;
         for done in split_ranges.chunks(CHUNK_SIZE) {
-            let request = v1::RestoreQueueRequest { done: done.to_vec(), ..template.clone() };
+            let request = v1::RestoreQueueRequest { done: done.to_vec(), ..request_template.clone() };
             redelivered_count += call!(self.backups, restore_queue, request)?.repeated;
         }
         for jobs in jobs.chunks(CHUNK_SIZE) {
-            let request = v1::RestoreQueueRequest { jobs: jobs.to_vec(), ..template.clone() };
+            let request = v1::RestoreQueueRequest { jobs: jobs.to_vec(), ..request_template.clone() };
             call!(self.backups, restore_queue, request)?;
         }
         Ok(redelivered_count)

@@ -62,7 +62,11 @@ impl Client {
             })
         };
         let positions: Option<Vec<StoredAt>> = response.value.into_iter().map(to_position).collect();
-        positions.ok_or_else(|| SdkError::Protocol("the node acknowledged a batch without reporting the batch's lane and offset".to_owned()))
+        positions.ok_or_else(|| {
+            SdkError::Protocol(
+                "the node acknowledged a batch without reporting the batch's lane and offset".to_owned(),
+            )
+        })
     }
 }
 
@@ -80,7 +84,9 @@ async fn publish_once(
         responses.push(response);
     }
     if responses.len() != request_count {
-        return Err(Status::unavailable("the publish request ended before the node had acknowledged all batches"));
+        return Err(Status::unavailable(
+            "the publish request ended before the node had acknowledged all batches",
+        ));
     }
     responses.sort_by_key(|response| response.request_id);
     let mut published_batches = Vec::with_capacity(request_count);

@@ -74,8 +74,8 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn organisation(&self, name: &str) -> Result<Option<v1::Organisation>, SdkError> {
         let request = v1::ListOrganisationsRequest { name: name.to_owned(), ..Default::default() };
-        let matches = call!(self.billing, list_organisations, request)?.organisations;
-        Ok(matches.into_iter().find(|organisation| organisation.name == name))
+        let listed_organisations = call!(self.billing, list_organisations, request)?.organisations;
+        Ok(listed_organisations.into_iter().find(|organisation| organisation.name == name))
     }
 
     /// Deletes an organisation and its budgets. An organisation with uninvoiced costs requires `force`. Returns `false`
@@ -338,8 +338,8 @@ pub trait Resource: Message + Default {
     async fn create(&self, admin: &Admin) -> Result<(), SdkError>;
 }
 
-/// Invokes the given macro with one row for each [`Resource`]: its key in a backup's manifest, and its type in `v1`. A resource comes
-/// after those that it refers to.
+/// Invokes the given macro with one `key: Type` pair for each [`Resource`]: its key in a backup's manifest, and its
+/// type in `v1`. Each resource is listed after its dependencies.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! with_resources {
@@ -414,8 +414,8 @@ impl Resource for v1::Quota {
     }
 
     async fn list(admin: &Admin) -> Result<Vec<Self>, SdkError> {
-        let rows = admin.list_quotas(v1::ListQuotasRequest::default()).await?.quotas;
-        Ok(rows.into_iter().filter_map(|row| row.quota).collect())
+        let listed_quotas = admin.list_quotas(v1::ListQuotasRequest::default()).await?.quotas;
+        Ok(listed_quotas.into_iter().filter_map(|row| row.quota).collect())
     }
 
     async fn create(&self, admin: &Admin) -> Result<(), SdkError> {

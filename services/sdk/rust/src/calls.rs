@@ -13,7 +13,7 @@ macro_rules! call {
     }};
 }
 
-/// Fetches all pages and returns the first response with the other pages' rows appended.
+/// Fetches all pages of a listing, and returns the first response with the items of the later pages appended.
 macro_rules! all_pages {
     ($admin:ident.$service:ident, $call:ident, $request:expr, $rows:ident) => {{
         let mut request = $request;
@@ -28,7 +28,7 @@ macro_rules! all_pages {
     }};
 }
 
-/// Fetches all pages and returns only the rows.
+/// Fetches all pages of a listing, and returns only the listed items.
 macro_rules! all_rows {
     ($admin:ident.$service:ident, $call:ident, $request:expr, $rows:ident) => {
         Ok($crate::calls::all_pages!($admin.$service, $call, $request, $rows).$rows)

@@ -50,7 +50,7 @@ struct DigestResults {
     last_progress_at: Instant,
     /// Number of interruptions since the last digest.
     interruptions: u32,
-    /// Whether batch digests were requested instead of frame digests.
+    /// Whether the digests must cover batches as consumers receive them, instead of the log frames on disk.
     wants_batch_digests: bool,
 }
 
@@ -84,14 +84,17 @@ impl DigestResults {
         let is_progress_report = response.digests.is_empty();
         let missing_before = self.missing_indexes().len();
         for v1::RangeDigest { range, outcome } in response.digests {
-            let slot = requested_indexes.get(range as usize).and_then(|&index| self.digests.get_mut(index));
-            let (Some(slot), Some(outcome)) = (slot, outcome) else { continue };
+            let result_slot =
+                requested_indexes.get(range as usize).and_then(|&index| self.digests.get_mut(index));
+            let (Some(result_slot), Some(outcome)) = (result_slot, outcome) else { continue };
             match outcome {
                 Outcome::Digest(digest) if digest.of_batches != self.wants_batch_digests => {
-                    *slot = Some(Err(batch_digests_unsupported()));
+                    *result_slot = Some(Err(batch_digests_unsupported()));
                 }
-                Outcome::Digest(digest) => *slot = Some(range_digest(&digest)),
-                Outcome::Damaged(reason) => *slot = Some(Err(ApiError::new(Reason::Damaged, reason).into())),
+                Outcome::Digest(digest) => *result_slot = Some(range_digest(&digest)),
+                Outcome::Damaged(reason) => {
+                    *result_slot = Some(Err(ApiError::new(Reason::Damaged, reason).into()))
+                }
                 Outcome::Unreachable(reason) => unavailable_reason = Some(reason),
             }
         }
@@ -134,7 +137,7 @@ struct DigestCollector<'a> {
 }
 
 impl DigestCollector<'_> {
-    /// Requests the missing ranges repeatedly until all have a result.
+    /// Requests the digests that are still missing, until every range has a result.
     async fn run<S, F>(
         mut self,
         results: &mut DigestResults,
@@ -261,14 +264,14 @@ impl Admin {
             Ok(stream_ref) => stream_ref,
             Err(error) => return results.finish(&error),
         };
-        let to_wire = |range: LaneRange| v1::LaneRange {
+        let range_to_wire = |range: LaneRange| v1::LaneRange {
             lane: Some(range.lane.into()),
             start: range.start.0,
             end: range.end.0,
             of_batches: wants_batch_digests,
         };
         let send_request = |requested_indexes: Vec<usize>| {
-            let ranges = requested_indexes.into_iter().map(|index| to_wire(ranges[index])).collect();
+            let ranges = requested_indexes.into_iter().map(|index| range_to_wire(ranges[index])).collect();
             let request = v1::DigestLanesRequest { stream: Some(stream_ref.clone()), ranges };
             async move { Ok(self.call_cluster(|cluster| start_digests(cluster, request.clone())).await?.value) }
         };
@@ -305,13 +308,13 @@ where
     F: Future<Output = Result<RangeDigest, E>>,
 {
     let mut results = Vec::new();
-    let mut total = Digested::default();
+    let mut total_progress = Digested::default();
     let mut digests = std::pin::pin!(stream::iter(digests).buffered(MAX_CONCURRENT_LANES));
     while let Some(digest) = digests.next().await {
         if let Ok(digest) = &digest {
-            total.events += digest.events;
-            total.bytes += digest.bytes;
-            on_progress(total);
+            total_progress.events += digest.events;
+            total_progress.bytes += digest.bytes;
+            on_progress(total_progress);
         }
         results.push(digest);
     }
@@ -341,8 +344,8 @@ mod tests {
     }
 
     fn final_response(outcomes: Vec<(u32, Outcome)>) -> DigestResponse {
-        let digest = |(range, outcome)| v1::RangeDigest { range, outcome: Some(outcome) };
-        let digests = outcomes.into_iter().map(digest).collect();
+        let to_range_digest = |(range, outcome)| v1::RangeDigest { range, outcome: Some(outcome) };
+        let digests = outcomes.into_iter().map(to_range_digest).collect();
         Ok(v1::DigestLanesResponse { digests, ..v1::DigestLanesResponse::default() })
     }
 
@@ -425,11 +428,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn fails_after_repeated_interruptions_or_rejection() {
-        let interrupted = || {
+        let interrupted_call = || {
             vec![(IDLE_TIMEOUT / 2, progress(9)), (IDLE_TIMEOUT / 2, Err(Status::unavailable("it restarts")))]
         };
         let start = Instant::now();
-        let (_, result, _) = collect(1, (0..9).map(|_| interrupted()).collect()).await;
+        let (_, result, _) = collect(1, (0..9).map(|_| interrupted_call()).collect()).await;
         assert!(matches!(result, Err(CollectError::Failed(SdkError::Unreachable { .. }))), "{result:?}");
         assert!(start.elapsed() < IDLE_TIMEOUT * (MAX_INTERRUPTIONS + 1));
         let rejection = Status::from(ApiError::new(Reason::StreamNotFound, "it was deleted"));

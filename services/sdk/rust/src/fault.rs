@@ -17,7 +17,7 @@ pub(crate) enum Fault {
         /// The server's reason, or `None` if the connection broke.
         reason: Option<Reason>,
         /// Human-readable description.
-        text: String,
+        description: String,
     },
     /// The server rejected the request, and retrying cannot help.
     Rejected(ApiError),
@@ -65,7 +65,11 @@ pub(crate) fn classify_stream_error(message: &v1::Error) -> Fault {
 /// Classifies an API error by its gRPC status code, which also works for reasons that this build does not know.
 fn classify_error(error: ApiError, code: Code) -> Fault {
     if is_transient(code) {
-        Fault::Retry { retry_after: error.retry_after, reason: Some(error.reason), text: error.to_string() }
+        Fault::Retry {
+            retry_after: error.retry_after,
+            reason: Some(error.reason),
+            description: error.to_string(),
+        }
     } else {
         Fault::Rejected(error)
     }
@@ -73,29 +77,29 @@ fn classify_error(error: ApiError, code: Code) -> Fault {
 
 /// Formats a status with its chain of sources, since a transport status says little by itself.
 pub(crate) fn describe_status(status: &Status) -> String {
-    let mut text = status.message().to_owned();
+    let mut description = status.message().to_owned();
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
         let cause = error.to_string();
-        if !cause.is_empty() && !text.contains(&cause) {
-            text = if text.is_empty() { cause } else { format!("{text}: {cause}") };
+        if !cause.is_empty() && !description.contains(&cause) {
+            description = if description.is_empty() { cause } else { format!("{description}: {cause}") };
         }
         source = error.source();
     }
-    if text.is_empty() { status.code().to_string() } else { text }
+    if description.is_empty() { status.code().to_string() } else { description }
 }
 
 impl Fault {
     /// Builds the fault for a connection that broke or timed out.
     pub(crate) fn transport(text: impl Into<String>) -> Self {
-        Self::Retry { retry_after: None, reason: None, text: text.into() }
+        Self::Retry { retry_after: None, reason: None, description: text.into() }
     }
 
     /// Converts the fault into the error to return when no more retries follow.
     pub(crate) fn into_error(self, endpoints: &str, waited: Duration) -> SdkError {
         let endpoints = endpoints.to_owned();
         match self {
-            Self::Retry { text, .. } => SdkError::Unreachable { endpoints, waited, last: text },
+            Self::Retry { description, .. } => SdkError::Unreachable { endpoints, waited, last: description },
             Self::Rejected(error) => SdkError::Refused(error),
             Self::Foreign { code, message } => {
                 SdkError::Foreign { endpoints, code: format!("{code:?}"), message }
@@ -115,7 +119,7 @@ mod tests {
             let expected = Fault::Retry {
                 retry_after: Some(Duration::from_millis(70)),
                 reason: Some(reason),
-                text: format!("{reason}: later"),
+                description: format!("{reason}: later"),
             };
             assert_eq!(classify_status(&Status::from(error.clone())), expected);
             assert_eq!(classify_stream_error(&v1::Error::from(error)), expected);
@@ -134,9 +138,9 @@ mod tests {
     fn retries_transport_error_but_not_unimplemented_call() {
         assert!(matches!(classify_status(&Status::unknown("transport error")), Fault::Retry { .. }));
         assert!(matches!(classify_status(&Status::unavailable("refused")), Fault::Retry { .. }));
-        let unknown = classify_status(&Status::unimplemented(""));
+        let unimplemented_fault = classify_status(&Status::unimplemented(""));
         assert!(
-            matches!(unknown, Fault::Foreign { message, .. } if message.contains("older version than this client"))
+            matches!(unimplemented_fault, Fault::Foreign { message, .. } if message.contains("older version than this client"))
         );
     }
 

@@ -34,11 +34,11 @@ impl Admin {
             start: Some(start_of(&from)),
             scope: scope_of(scope).into(),
         };
-        let call = |mut groups: GroupClient| {
+        let send_create_request = |mut groups: GroupClient| {
             let request = request.clone();
             async move { groups.create_group(request).await }
         };
-        let response = self.call_groups(call).await?;
+        let response = self.call_groups(send_create_request).await?;
         // If the call was retried, an interrupted earlier attempt may have created the group, so count it as new.
         let is_new = !response.value.existed || response.retried;
         Ok((required_group(response.value.group)?, is_new))

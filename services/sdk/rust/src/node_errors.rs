@@ -18,8 +18,8 @@ struct NodeError {
 impl NodeErrors {
     /// Records a failed attempt at `node`, if the failure is retryable.
     pub(crate) fn record_failure(&mut self, node: NodeIndex, fault: &Fault) {
-        if let Fault::Retry { text, reason, .. } = fault {
-            self.insert(NodeError { node, message: text.clone(), is_from_node: reason.is_some() });
+        if let Fault::Retry { description, reason, .. } = fault {
+            self.insert(NodeError { node, message: description.clone(), is_from_node: reason.is_some() });
         }
     }
 

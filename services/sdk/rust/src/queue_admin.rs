@@ -123,7 +123,9 @@ impl Admin {
                 let mut responses = events(channel).subscribe(requests).await?.into_inner();
                 match responses.message().await?.and_then(|response| response.response) {
                     Some(Message::Started(started)) => Ok(Response::new(started.cursor)),
-                    _ => Err(Status::unavailable("the node did not report the subscription's start position")),
+                    _ => {
+                        Err(Status::unavailable("the node did not report the subscription's start position"))
+                    }
                 }
             }
         };

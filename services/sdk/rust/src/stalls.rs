@@ -16,7 +16,10 @@ impl StallReporter {
     pub(crate) fn report(&self, stalled: Vec<StalledTransaction>) {
         self.0.send_if_modified(|current_stalls| {
             for new_stall in stalled.iter().filter(|row| !current_stalls.contains(row)) {
-                tracing::warn!(reason = new_stall.message, "the consumer cannot read further until a stalled transaction ends");
+                tracing::warn!(
+                    reason = new_stall.message,
+                    "the consumer cannot read further until a stalled transaction ends"
+                );
             }
             let is_changed = *current_stalls != stalled;
             *current_stalls = stalled;

@@ -23,11 +23,11 @@ impl Trace {
 
     /// Extracts the trace from an event's headers. Returns `None` if they contain no trace.
     pub fn of(headers: &[Header]) -> Option<Self> {
-        let value = |key: &str| {
+        let header_value = |key: &str| {
             let header = headers.iter().find(|header| header.key == key)?;
             std::str::from_utf8(header.value.as_deref()?).ok()
         };
-        Self::new(value(TRACEPARENT)?, value(TRACESTATE).unwrap_or_default()).ok()
+        Self::new(header_value(TRACEPARENT)?, header_value(TRACESTATE).unwrap_or_default()).ok()
     }
 
     /// Returns the span in which the event was produced.
@@ -107,16 +107,16 @@ mod tests {
             assert_eq!(Trace::of(&headers), Some(trace));
         }
         assert_eq!(Trace::of(&[]), None);
-        let invalid = Header { key: TRACEPARENT.to_owned(), value: Some("nonsense".into()) };
-        assert_eq!(Trace::of(&[invalid]), None);
+        let invalid_header = Header { key: TRACEPARENT.to_owned(), value: Some("nonsense".into()) };
+        assert_eq!(Trace::of(&[invalid_header]), None);
     }
 
     #[test]
     fn does_not_overwrite_existing_traceparent() {
-        let existing =
+        let existing_header =
             Header { key: TRACEPARENT.to_owned(), value: Some(PARENT.replace("-01", "-00").into()) };
-        let mut headers = vec![existing.clone()];
+        let mut headers = vec![existing_header.clone()];
         Trace::new(PARENT, "vendor=1").unwrap().add_to(&mut headers);
-        assert_eq!(headers, [existing]);
+        assert_eq!(headers, [existing_header]);
     }
 }

@@ -48,7 +48,7 @@ impl Archive {
         let archive = match Self::find(location).await? {
             Some(archive) => archive,
             None => {
-                if let Some(foreign_entry) = location.first_entry().await? {
+                if let Some(foreign_entry) = location.any_entry_name().await? {
                     let message = format!(
                         "cannot store backups in {name}: it already contains other files, such as \
                          {foreign_entry}; choose an empty location"
@@ -72,10 +72,10 @@ impl Archive {
 
     /// Opens an existing archive.
     pub async fn open(location: &Location) -> Result<Self, BackupError> {
-        let not_found = || {
+        let not_found_error = || {
             BackupError::Input(format!("{} contains no backups: {MARKER_FILE} is missing", location.name()))
         };
-        Self::find(location).await?.ok_or_else(not_found)
+        Self::find(location).await?.ok_or_else(not_found_error)
     }
 
     async fn find(location: &Location) -> Result<Option<Self>, BackupError> {
@@ -122,8 +122,8 @@ impl Archive {
         let bytes = self.location.read(&name).await?.unwrap_or_default();
         let location = self.location.name();
         Manifest::read(&bytes).map_err(|reason| match reason {
-            // Tell the user to keep the manifest, because removing it would let pruning delete the packs that only it
-            // needs.
+            // Tell the user to keep the manifest. Without it, pruning would delete the data files (packs) that no
+            // other backup uses.
             ManifestError::NewerFormat(format) => BackupError::Input(format!(
                 "{name} in {location}: {}. Do not remove the file; you can restore earlier backups with --backup",
                 newer_format_message(format)
@@ -142,29 +142,29 @@ impl Archive {
         numbers: I,
     ) -> impl Stream<Item = Result<Manifest, BackupError>> + use<I> {
         let archive = self.clone();
-        let read = move |number| {
+        let read_manifest = move |number| {
             let archive = archive.clone();
             join_task(tokio::spawn(async move { archive.manifest(number).await }))
         };
-        stream::iter(numbers).map(read).buffered(READ_AHEAD_OBJECTS)
+        stream::iter(numbers).map(read_manifest).buffered(READ_AHEAD_OBJECTS)
     }
 
     /// Reads the manifest of backup `number`, or of the latest backup. Fails if there is no backup yet.
     pub async fn require_backup(&self, number: Option<u64>) -> Result<Manifest, BackupError> {
-        let not_found = || {
+        let not_found_error = || {
             let name = self.location.name();
             BackupError::Input(format!(
                 "{name} has no complete backup yet: run `meridian backup create` and let it finish"
             ))
         };
-        self.find_backup(number).await?.ok_or_else(not_found)
+        self.find_backup(number).await?.ok_or_else(not_found_error)
     }
 
     /// Completes a backup by writing its manifest, which must be the backup's last write.
     pub async fn commit_backup(&self, manifest: &Manifest) -> Result<(), BackupError> {
         let (name, location) = (manifest_name(manifest.number), self.location.name());
-        // Require the highest backup number so far, because a lower one may be free only after pruning, which may have
-        // deleted this backup's packs too.
+        // The backup's number must be the highest so far. A lower number can be free only because pruning removed it,
+        // and pruning may have deleted this backup's packs too.
         let is_newest =
             self.backup_numbers().await?.last().is_none_or(|latest_number| *latest_number < manifest.number);
         if is_newest && self.location.write_if_absent(&name, manifest.to_bytes()).await? {
@@ -222,8 +222,8 @@ impl Archive {
         .await
     }
 
-    /// Returns the packs that an interrupted run stored for this stream and backup, following the pack whose BLAKE3
-    /// hash is `previous_hash`.
+    /// Returns the packs (data files) of an interrupted run that this backup of `stream` can reuse. They continue from
+    /// the pack whose BLAKE3 hash is `previous_hash`.
     pub async fn resumable_packs(
         &self,
         stream: StreamId,
@@ -231,7 +231,7 @@ impl Archive {
         previous_hash: Option<&str>,
         stored_packs: &PacksByStream,
     ) -> Result<Vec<(PackEntry, PackIndex)>, BackupError> {
-        let read = |entry: PackEntry| {
+        let read_pack_index = |entry: PackEntry| {
             let archive = self.clone();
             join_task(tokio::spawn(async move {
                 let index = archive.read_index(stream, &entry).await?;
@@ -240,7 +240,7 @@ impl Archive {
         };
         let leftover_packs =
             stored_packs.get(&stream).into_iter().flatten().filter(|entry| entry.backup == backup);
-        let packs: Vec<Option<_>> = stream::iter(leftover_packs.cloned().map(read))
+        let packs: Vec<Option<_>> = stream::iter(leftover_packs.cloned().map(read_pack_index))
             .buffered(CONCURRENT_INDEX_READS)
             .try_collect()
             .await?;
@@ -271,7 +271,7 @@ impl Archive {
     ) -> impl Stream<Item = Result<Result<Pack, String>, BackupError>> + 'a {
         let predecessors =
             iter::once(None).chain(stream.packs.iter().map(|entry| Some(entry.blake3.clone())));
-        let read = move |(entry, previous_hash): (&'a PackEntry, Option<String>)| {
+        let read_pack = move |(entry, previous_hash): (&'a PackEntry, Option<String>)| {
             let (location, stream, entry) = (self.location.clone(), stream.id, entry.clone());
             join_task(tokio::spawn(async move {
                 let name = pack_name(stream, &entry);
@@ -280,7 +280,7 @@ impl Archive {
                     .map_err(|reason| format!("{name}: {reason}")))
             }))
         };
-        stream::iter(stream.packs.iter().zip(predecessors)).map(read).buffered(READ_AHEAD_OBJECTS)
+        stream::iter(stream.packs.iter().zip(predecessors)).map(read_pack).buffered(READ_AHEAD_OBJECTS)
     }
 
     /// Removes the manifests of `backups`, and then `packs`.
@@ -302,7 +302,8 @@ fn parse_checked_pack(
     }
     if pack.index.after != previous_hash {
         return Err(
-            "the backup is damaged: events are missing between this backup file and the previous file".to_owned()
+            "the backup is damaged: events are missing between this backup file and the previous file"
+                .to_owned(),
         );
     }
     Ok(pack)

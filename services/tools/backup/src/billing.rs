@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::BackupError;
 
-/// Defines the types that have a field for each kind of [`Resource`], and the methods that handle every kind alike.
+/// Defines `Terms` and `TermsBack` with one field for each kind of [`Resource`], and the methods that loop over those
+/// fields.
 macro_rules! define_terms {
     ($($field:ident: $kind:ident,)*) => {
         /// The billing resources and the metering window in a backup.
@@ -22,8 +23,8 @@ macro_rules! define_terms {
             /// `None` if usage is not metered.
             window_ms: Option<u64>,
             $(#[serde(default, with = "encoded")] $field: Vec<v1::$kind>,)*
-            /// Set if this backup's credentials could not list all billing resources: the number of the last backup
-            /// that could, or 0 if none.
+            /// `None` if this billing configuration is current. If the backup's credentials could not list it all, this
+            /// is the number of the earlier backup that it was copied from, or 0 if there is none.
             #[serde(default, skip_serializing_if = "Option::is_none")]
             as_of: Option<u64>,
         }
@@ -77,7 +78,8 @@ macro_rules! define_terms {
                 TermsBack { $($field: self.$field.len(),)* begins_metering: self.window_ms.is_some() }
             }
 
-            /// Creates the resources, each after those that it refers to. Continues if the cluster rejects one, and returns the rejections.
+            /// Creates the resources in dependency order. Continues if the cluster rejects one, and returns the
+            /// rejection messages.
             pub async fn put(&self, admin: &Admin) -> Result<Vec<String>, BackupError> {
                 let mut rejections = Vec::new();
                 if let Some(window) = self.window_ms.map(Duration::from_millis) {
@@ -102,7 +104,7 @@ fn rejection(resource: &str, result: Result<(), SdkError>) -> Result<Option<Stri
     }
 }
 
-/// Serialises rows as base64-encoded protobuf, like stream settings.
+/// Serialises a list of protobuf messages as base64 strings, as for stream settings.
 mod encoded {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
@@ -117,10 +119,10 @@ mod encoded {
     pub(super) fn deserialize<'a, D: Deserializer<'a>, T: Message + Default>(
         deserializer: D,
     ) -> Result<Vec<T>, D::Error> {
-        let row = |text: String| {
+        let decode_message = |text: String| {
             T::decode(&STANDARD.decode(text).map_err(D::Error::custom)?[..]).map_err(D::Error::custom)
         };
-        Vec::<String>::deserialize(deserializer)?.into_iter().map(row).collect()
+        Vec::<String>::deserialize(deserializer)?.into_iter().map(decode_message).collect()
     }
 }
 
@@ -135,8 +137,8 @@ async fn metering_window_ms(client: &Client, timeout: Duration) -> Result<Option
     let system_client =
         client.with_options(ClientOptions { tenant, retry_for: timeout, ..ClientOptions::default() })?;
     let streams = system_client.admin().list_streams().await?;
-    let is_usage = |row: &v1::Stream| row.name.as_ref().is_some_and(|name| name.stream == "usage");
-    let settings = streams.into_iter().find(is_usage).and_then(|row| row.settings);
+    let is_usage_stream = |row: &v1::Stream| row.name.as_ref().is_some_and(|name| name.stream == "usage");
+    let settings = streams.into_iter().find(is_usage_stream).and_then(|row| row.settings);
     Ok(settings.and_then(|settings| MeteringWindow::get(&settings.labels)).map(MeteringWindow::as_millis))
 }
 
@@ -149,12 +151,12 @@ impl Terms {
         previous_number: u64,
         previous: Option<Self>,
     ) -> Result<Option<Self>, BackupError> {
-        let visible_terms = Self::list(client, timeout).await?;
-        if visible_terms == Self::default() && previous.is_none() {
+        let visible_config = Self::list(client, timeout).await?;
+        if visible_config == Self::default() && previous.is_none() {
             return Ok(None);
         }
         let can_list_all = client.admin().check_access(None, "manage-billing", "cluster").await?.allowed;
-        Ok(Some(if can_list_all { visible_terms } else { Self::carry_over(previous_number, previous) }))
+        Ok(Some(if can_list_all { visible_config } else { Self::carry_over(previous_number, previous) }))
     }
 
     /// Reuses the previous backup's billing configuration, because entries that the credentials cannot see would
@@ -166,7 +168,7 @@ impl Terms {
         }
     }
 
-    /// Returns a message on what the backup omits for lack of permission.
+    /// Returns a message that says which billing data the backup omits for lack of permission, if any.
     pub fn omission_message(&self) -> Option<String> {
         let (subject, reason) = (
             "organisations, quotas, budgets and rate cards",
@@ -235,12 +237,12 @@ mod tests {
 
     #[test]
     fn stored_bytes_quota_implies_metering() {
-        let mut shop = config("1");
-        shop.quotas[0].stored_bytes = Some(1);
-        let shop = shop.of_tenant("shop");
-        assert!(shop.clone().without(&Terms::default()).count().begins_metering);
-        let visible_terms = Terms { window_ms: None, ..shop.clone() };
-        assert_eq!(shop.without(&visible_terms).count(), TermsBack::default());
+        let mut shop_config = config("1");
+        shop_config.quotas[0].stored_bytes = Some(1);
+        let shop_config = shop_config.of_tenant("shop");
+        assert!(shop_config.clone().without(&Terms::default()).count().begins_metering);
+        let visible_config = Terms { window_ms: None, ..shop_config.clone() };
+        assert_eq!(shop_config.without(&visible_config).count(), TermsBack::default());
     }
 
     #[test]

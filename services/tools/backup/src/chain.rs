@@ -1,4 +1,4 @@
-//! Selects a consistent chain from the packs that interrupted runs left behind.
+//! Selects a consistent chain from the packs (backup data files) that interrupted runs left behind.
 //!
 //! Each pack names its predecessor. Concurrent runs have separate chains, and mixing their packs would leave events
 //! out.
@@ -10,8 +10,8 @@ use crate::pack::PackIndex;
 
 type IndexedPack = (PackEntry, PackIndex);
 
-/// Returns the longest chain of packs that follows the pack whose BLAKE3 hash is `previous_hash`, or that starts the
-/// stream if it is `None`.
+/// Returns the longest chain of packs after the pack whose BLAKE3 hash is `previous_hash`. If `previous_hash` is
+/// `None`, the chain begins at the start of the stream.
 pub(crate) fn longest_chain(previous_hash: Option<&str>, packs: Vec<IndexedPack>) -> Vec<IndexedPack> {
     let mut successors: HashMap<Option<String>, Vec<IndexedPack>> = HashMap::new();
     for pack in packs {
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     fn selected_chain(previous_hash: Option<&str>, packs: &[(&str, Option<&str>)]) -> Vec<String> {
-        let pack = |(name, previous_hash): &(&str, Option<&str>)| {
+        let make_pack = |(name, previous_hash): &(&str, Option<&str>)| {
             let entry = PackEntry { backup: 1, blake3: (*name).to_owned(), bytes: 1 };
             let previous_hash = previous_hash.map(str::to_owned);
             (
@@ -61,7 +61,7 @@ mod tests {
                 },
             )
         };
-        let chain = longest_chain(previous_hash, packs.iter().map(pack).collect());
+        let chain = longest_chain(previous_hash, packs.iter().map(make_pack).collect());
         chain.into_iter().map(|(entry, _)| entry.blake3).collect()
     }
 

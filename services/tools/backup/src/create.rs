@@ -24,15 +24,15 @@ use crate::{
 };
 
 /// The number of streams that are queried concurrently.
-const CONCURRENT_REQUESTS: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 /// The advice given when there is no intact backup to build on.
 const FULL_BACKUP_HINT: &str = "Run `meridian backup create --full` to create a full backup";
-/// The omission message for the end of a lane that a stalled transaction blocks.
+/// The reason reported for events that are left out of a backup because a stalled transaction blocks them.
 const STALLED_TRANSACTION_REASON: &str = "the events are blocked by a transaction whose region is unreachable; back up again once the region is \
  reachable, or after `meridian transaction skip`";
 const OPEN_TRANSACTION_REASON: &str =
     "the events are blocked by an open transaction; back up again once it has ended";
-/// The omission message for a gap in an earlier backup that cannot be filled without losing other events.
+/// The reason reported if filling a gap in an earlier backup would lose other events.
 const UNFILLED_GAP_REASON: &str = "this backup is incomplete: an earlier backup missed some events, and only a full backup can add them. \
  Run `meridian backup create --full`. Keep the earlier backups, because they contain events that the \
  cluster no longer stores";
@@ -45,28 +45,29 @@ pub struct BackupSummary {
     /// The backup's number in its location.
     pub backup_number: u64,
     /// The cluster's id.
-    pub cluster: String,
+    pub cluster_uuid: String,
     /// The number of streams in the backup.
-    pub streams: usize,
+    pub stream_count: usize,
     /// The number of consumer groups and work queues in the backup.
-    pub groups: usize,
+    pub group_count: usize,
     /// The number of streams that this client cannot see. They are carried over from the last backup that could read
     /// them.
-    pub inaccessible_streams: usize,
+    pub inaccessible_stream_count: usize,
     /// The total number of events in the backup.
-    pub events: u64,
+    pub event_count: u64,
     /// The number of events that the previous backup did not have.
-    pub new_events: u64,
+    pub new_event_count: u64,
     /// The size of the new events' batches, in bytes.
     pub new_bytes: u64,
-    /// Messages on what the backup omits and why. Gaps that the previous backup already had are not repeated.
+    /// Descriptions of what the backup omits, and why. Gaps that the previous backup already had are not repeated.
     pub omissions: Vec<String>,
     /// The number of streams that lack events which the cluster has or may have. `omissions` has the details.
-    pub incomplete_streams: usize,
+    pub incomplete_stream_count: usize,
     /// The streams in the previous backup that have since been deleted from the cluster.
     pub deleted_streams: Vec<StreamEventCount>,
-    /// By region, the events retained there that are older than everything this backup has of the same streams.
-    pub retained_elsewhere: BTreeMap<String, Vec<StreamEventCount>>,
+    /// For each other region, the number of events that the region still retains but that are too old to be in this
+    /// backup.
+    pub older_events_by_region: BTreeMap<String, Vec<StreamEventCount>>,
     /// The regions that did not report whether they retain older events.
     pub unreachable_regions: Vec<String>,
 }
@@ -80,7 +81,7 @@ pub struct BackupSummary {
 pub async fn create(
     location: &Location,
     client: &Client,
-    is_full: bool,
+    is_full_backup: bool,
     idle_timeout: Duration,
     on_progress: ProgressCallback<'_>,
 ) -> Result<BackupSummary, BackupError> {
@@ -89,14 +90,14 @@ pub async fn create(
     let archive = Archive::open_or_create(location, &topology.cluster_uuid).await?;
     let mut previous_backup = PreviousBackup::new(archive.find_backup(None).await?);
     let backup_number = previous_backup.number + 1;
-    let packs = archive.list_packs().await?;
+    let stored_packs = archive.list_packs().await?;
 
     let regions: BTreeMap<RegionId, String> = topology
         .regions
         .iter()
         .filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name.clone())))
         .collect();
-    let (access, access_as_of) = match read_access(client).await? {
+    let (access, access_as_of) = match read_access_control(client).await? {
         Some(access) => (Some(access), None),
         None => previous_backup.access.take().unzip(),
     };
@@ -108,34 +109,35 @@ pub async fn create(
     ))
     .await?;
     let mut tenants: BTreeSet<String> = list_user_tenants(client).await?.into_iter().collect();
-    let mut stream_rows = Vec::new();
-    // A tenant that these credentials cannot see keeps the settings of the previous backup.
+    let mut listed_streams = Vec::new();
+    // If these credentials cannot see a tenant, its share group settings are carried over from the previous backup.
     let mut share_groups = std::mem::take(&mut previous_backup.share_groups);
     for tenant in &tenants {
         let client = tenant_client(client, tenant, idle_timeout)?;
         let streams = client.admin().list_streams().await?;
-        share_groups.insert(tenant.clone(), Box::pin(crate::share_groups::read(&client.admin())).await?);
-        stream_rows.extend(streams.into_iter().map(|stream| (client.clone(), tenant.clone(), stream)));
+        share_groups
+            .insert(tenant.clone(), Box::pin(crate::share_groups::read_settings(&client.admin())).await?);
+        listed_streams.extend(streams.into_iter().map(|stream| (client.clone(), tenant.clone(), stream)));
     }
     let system_client = tenant_client(client, TenantName::system().as_str(), idle_timeout)?;
     let mut omissions: Vec<String> = Vec::new();
-    match usage_stream(&system_client).await? {
-        Some((row, true)) => stream_rows.push((system_client, TenantName::system().to_string(), row)),
+    match find_usage_stream(&system_client).await? {
+        Some((row, true)) => listed_streams.push((system_client, TenantName::system().to_string(), row)),
         Some((_, false)) => omissions.push(
             "usage and invoices: the credentials do not have permission to read system/usage".to_owned(),
         ),
         None => {}
     }
-    let listed_ids = stream_rows.iter().map(|(_, _, row)| StreamId(row.id)).collect();
-    let (inaccessible_entries, mut deleted_streams) = classify_unlisted(
+    let listed_stream_ids = listed_streams.iter().map(|(_, _, row)| StreamId(row.id)).collect();
+    let (inaccessible_entries, mut deleted_streams) = classify_unlisted_streams(
         previous_backup.number,
-        previous_backup.take_unlisted(&listed_ids),
+        previous_backup.take_unlisted(&listed_stream_ids),
         client,
         idle_timeout,
     )
     .await?;
     for entry in &inaccessible_entries {
-        if let Some(missing_pack_message) = archive.find_missing_pack(entry, &packs) {
+        if let Some(missing_pack_message) = archive.find_missing_pack(entry, &stored_packs) {
             let (tenant, name) = (&entry.tenant, &entry.name);
             return Err(BackupError::Damaged(format!(
                 "{missing_pack_message}. These credentials cannot access {tenant}/{name}, so the stream cannot be copied \
@@ -154,98 +156,112 @@ pub async fn create(
 
     share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
 
-    let mut summary =
-        BackupSummary { backup_number, cluster: topology.cluster_uuid.clone(), ..BackupSummary::default() };
-    let total_streams = stream_rows.len();
+    let mut summary = BackupSummary {
+        backup_number,
+        cluster_uuid: topology.cluster_uuid.clone(),
+        ..BackupSummary::default()
+    };
+    let total_streams = listed_streams.len();
     let mut streams: Vec<StreamEntry> = Vec::with_capacity(total_streams + inaccessible_entries.len());
     let mut trimmed_streams = Vec::new();
-    let stream_ends = stream_rows.into_iter().map(|(client, tenant, row)| async move {
+    let stream_ends = listed_streams.into_iter().map(|(client, tenant, row)| async move {
         let name = row.name.clone().unwrap_or_default().stream;
         let (task_client, task_name) = (client.clone(), name.clone());
-        let end = join_task(tokio::spawn(async move { task_client.latest(&task_name).await })).await;
-        (client, tenant, row, name, end)
+        let stream_end = join_task(tokio::spawn(async move { task_client.latest(&task_name).await })).await;
+        (client, tenant, row, name, stream_end)
     });
-    let mut stream_ends = std::pin::pin!(stream::iter(stream_ends).buffered(CONCURRENT_REQUESTS));
-    while let Some((client, tenant, row, name, end)) = stream_ends.next().await {
+    let mut stream_ends = std::pin::pin!(stream::iter(stream_ends).buffered(MAX_CONCURRENT_REQUESTS));
+    while let Some((client, tenant, row, name, stream_end)) = stream_ends.next().await {
         let id = StreamId(row.id);
         let previous_entry = previous_backup.streams.remove(&id);
-        let entry = previous_entry.as_ref().filter(|_| !is_full);
-        let mut copier = StreamCopier::new(&archive, id, backup_number, entry, &packs).await?;
+        let entry = previous_entry.as_ref().filter(|_| !is_full_backup);
+        let mut copier = StreamCopier::new(&archive, id, backup_number, entry, &stored_packs).await?;
         let mut unfilled_gap_reason = None;
-        let copied = async {
-            let end = end?.cursor;
-            if end.stream != id {
+        let copied_entry = async {
+            let stream_end = stream_end?.cursor;
+            if stream_end.stream != id {
                 return Ok(None);
             }
-            let mut progress = |events: u64, bytes: u64| {
-                let (events, bytes) = (summary.new_events + events, summary.new_bytes + bytes);
+            let mut report_progress = |events: u64, bytes: u64| {
+                let (events, bytes) = (summary.new_event_count + events, summary.new_bytes + bytes);
                 on_progress(Progress { completed_streams: streams.len(), total_streams, events, bytes });
             };
             if let Some(earlier) = entry {
-                match Box::pin(filled_gaps::find_filled(&client, earlier, &end, idle_timeout)).await {
+                match Box::pin(filled_gaps::find_filled_gaps(&client, earlier, &stream_end, idle_timeout))
+                    .await
+                {
                     None => unfilled_gap_reason = Some(UNCHECKED_GAP_REASON),
                     Some(filled_lane_gaps) if filled_lane_gaps.is_empty() => {}
                     Some(filled_lane_gaps) => {
-                        let mut recopier = Box::pin(StreamCopier::for_recopy(
+                        let mut gap_filling_copier = Box::pin(StreamCopier::for_recopy(
                             &archive,
                             backup_number,
                             earlier,
                             &filled_lane_gaps,
                         ))
                         .await?;
-                        Box::pin(recopier.copy_until(
+                        Box::pin(gap_filling_copier.copy_until(
                             &client,
                             &name,
-                            &end,
+                            &stream_end,
                             &regions,
                             idle_timeout,
-                            &mut progress,
+                            &mut report_progress,
                         ))
                         .await?;
-                        if Box::pin(recopier.replaces_earlier()).await? {
-                            copier = recopier;
-                            return Ok(Some(end));
+                        if Box::pin(gap_filling_copier.can_replace_earlier_entry()).await? {
+                            copier = gap_filling_copier;
+                            return Ok(Some(stream_end));
                         }
                         unfilled_gap_reason = Some(UNFILLED_GAP_REASON);
                     }
                 }
             }
-            copier.copy_until(&client, &name, &end, &regions, idle_timeout, &mut progress).await?;
-            Ok::<_, BackupError>(Some(end))
+            copier
+                .copy_until(&client, &name, &stream_end, &regions, idle_timeout, &mut report_progress)
+                .await?;
+            Ok::<_, BackupError>(Some(stream_end))
         };
-        let end = match copied.await {
-            Ok(end) => end,
+        let stream_end = match copied_entry.await {
+            Ok(stream_end) => stream_end,
             Err(error) if error.is_not_found() => None,
             Err(error) => return Err(error),
         };
-        let Some(mut end) = end else {
+        let Some(mut stream_end) = stream_end else {
             // The stream was deleted. If its name has been reused, the next backup covers the new stream.
             deleted_streams.extend(previous_entry.as_ref().map(StreamEntry::event_count));
             continue;
         };
-        summary.new_events += copier.copied_events;
+        summary.new_event_count += copier.copied_events;
         summary.new_bytes += copier.copied_bytes;
         let settings = row.settings.unwrap_or_default();
-        let known_gaps = copier.reported_gap_count;
-        let mut copied = copier.finish(&tenant, &name, &settings).await?;
-        copied.groups =
+        let reported_gap_count = copier.reported_gap_count;
+        let mut copied_entry = copier.finish(&tenant, &name, &settings).await?;
+        copied_entry.groups =
             previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
-        omissions.extend(copied.omissions(known_gaps, &regions));
-        omissions.extend(unfilled_gap_reason.map(|reason| format!("{}: {reason}", copied.qualified_name())));
-        summary.incomplete_streams +=
-            usize::from(unfilled_gap_reason.is_some() || !copied.deferred.is_empty());
-        for LaneGap { lane, first, .. } in &copied.deferred {
-            end.set(lane.origin(), lane.partition, *first);
+        omissions.extend(copied_entry.omissions(reported_gap_count, &regions));
+        omissions
+            .extend(unfilled_gap_reason.map(|reason| format!("{}: {reason}", copied_entry.qualified_name())));
+        summary.incomplete_stream_count +=
+            usize::from(unfilled_gap_reason.is_some() || !copied_entry.deferred.is_empty());
+        for LaneGap { lane, first, .. } in &copied_entry.deferred {
+            stream_end.set(lane.origin(), lane.partition, *first);
         }
-        let retained_ranges = LaneRanges::from_entry(&copied);
-        if !retained_ranges.all_start_at_zero(&end) {
-            trimmed_streams.push(TrimmedStream { client, tenant, name, retained_ranges, end });
+        let retained_ranges = LaneRanges::from_entry(&copied_entry);
+        if !retained_ranges.all_start_at_zero(&stream_end) {
+            trimmed_streams.push(TrimmedStream {
+                client,
+                tenant,
+                name,
+                retained_ranges,
+                end_cursor: stream_end,
+            });
         }
-        streams.push(copied);
+        streams.push(copied_entry);
         on_progress(Progress {
             completed_streams: streams.len(),
             total_streams,
-            events: summary.new_events,
+            events: summary.new_event_count,
             bytes: summary.new_bytes,
         });
     }
@@ -268,7 +284,7 @@ pub async fn create(
         }
     }
 
-    summary.inaccessible_streams = inaccessible_entries.iter().filter(|entry| !entry.is_usage()).count();
+    summary.inaccessible_stream_count = inaccessible_entries.iter().filter(|entry| !entry.is_usage()).count();
     streams.extend(inaccessible_entries);
     let manifest = Manifest {
         number: backup_number,
@@ -286,10 +302,10 @@ pub async fn create(
         streams,
     };
     archive.commit_backup(&manifest).await?;
-    summary.streams = manifest.streams.len();
-    summary.groups = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
-    summary.events = manifest.streams.iter().map(StreamEntry::events).sum();
-    summary.omissions = manifest.inaccessible_parts().chain(omissions).collect();
+    summary.stream_count = manifest.streams.len();
+    summary.group_count = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
+    summary.event_count = manifest.streams.iter().map(StreamEntry::events).sum();
+    summary.omissions = manifest.permission_omissions().chain(omissions).collect();
     summary.deleted_streams = deleted_streams;
     if !trimmed_streams.is_empty() {
         for region in OtherRegion::list_from_topology(&topology) {
@@ -297,7 +313,7 @@ pub async fn create(
             match older_events {
                 Some(older_events) if older_events.is_empty() => {}
                 Some(older_events) => {
-                    summary.retained_elsewhere.insert(region.name, older_events);
+                    summary.older_events_by_region.insert(region.name, older_events);
                 }
                 None => summary.unreachable_regions.push(region.name),
             }
@@ -317,13 +333,14 @@ pub(crate) fn tenant_client(
 }
 
 /// Returns the stream system/usage if this client can see it, and whether the client may read it.
-async fn usage_stream(system_client: &Client) -> Result<Option<(v1::Stream, bool)>, BackupError> {
+async fn find_usage_stream(system_client: &Client) -> Result<Option<(v1::Stream, bool)>, BackupError> {
     let admin = system_client.admin();
     if !admin.list_tenants().await?.iter().any(|tenant| tenant.name == TenantName::system().as_str()) {
         return Ok(None);
     }
-    let is_usage = |row: &v1::Stream| row.name.as_ref().is_some_and(|name| name.stream == USAGE_STREAM);
-    let Some(row) = admin.list_streams().await?.into_iter().find(is_usage) else { return Ok(None) };
+    let is_usage_stream =
+        |row: &v1::Stream| row.name.as_ref().is_some_and(|name| name.stream == USAGE_STREAM);
+    let Some(row) = admin.list_streams().await?.into_iter().find(is_usage_stream) else { return Ok(None) };
     let resource = format!("{}/{USAGE_STREAM}", TenantName::system());
     Ok(Some((row, admin.check_access(None, "consume", &resource).await?.allowed)))
 }
@@ -337,8 +354,8 @@ async fn list_user_tenants(client: &Client) -> Result<Vec<String>, BackupError> 
 }
 
 /// Splits the previous backup's unlisted streams into those that may still exist and those that were deleted.
-async fn classify_unlisted(
-    previous_number: u64,
+async fn classify_unlisted_streams(
+    previous_backup_number: u64,
     unlisted_entries: Vec<StreamEntry>,
     client: &Client,
     idle_timeout: Duration,
@@ -346,23 +363,26 @@ async fn classify_unlisted(
     let lookups = unlisted_entries.into_iter().map(|entry| async move {
         let client = tenant_client(client, &entry.tenant, idle_timeout)?;
         let lookup = client.admin().get_stream(&entry.name).await.map_err(BackupError::from);
-        let count = entry.event_count();
-        Ok::<_, BackupError>((PreviousBackup::carry_forward(previous_number, entry, lookup)?, count))
+        let event_count = entry.event_count();
+        Ok::<_, BackupError>((
+            PreviousBackup::carry_forward(previous_backup_number, entry, lookup)?,
+            event_count,
+        ))
     });
     let results: Vec<(Option<StreamEntry>, StreamEventCount)> =
-        stream::iter(lookups).buffered(CONCURRENT_REQUESTS).try_collect().await?;
+        stream::iter(lookups).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
     let (mut inaccessible_entries, mut deleted_streams) = (Vec::new(), Vec::new());
-    for (carried_entry, count) in results {
+    for (carried_entry, event_count) in results {
         match carried_entry {
             Some(entry) => inaccessible_entries.push(entry),
-            None => deleted_streams.push(count),
+            None => deleted_streams.push(event_count),
         }
     }
     Ok((inaccessible_entries, deleted_streams))
 }
 
 /// Reads service accounts, grants and home tenants. Returns `None` if this client lacks permission.
-async fn read_access(client: &Client) -> Result<Option<AccessControl>, BackupError> {
+async fn read_access_control(client: &Client) -> Result<Option<AccessControl>, BackupError> {
     let admin = client.admin();
     let accounts = match admin.list_service_accounts().await {
         Ok(accounts) => accounts,
@@ -404,7 +424,7 @@ struct StreamCopier<'a> {
     recopied_entry: Option<&'a StreamEntry>,
     /// True if the cluster has deleted events that the earlier backup has.
     has_lost_events: bool,
-    packer: PackBuilder,
+    pack_builder: PackBuilder,
     /// The upload of the previous pack, which runs while the next one fills.
     pending_write: Option<JoinHandle<Result<(), BackupError>>>,
     copied_events: u64,
@@ -452,14 +472,15 @@ impl<'a> StreamCopier<'a> {
             deferred_ranges: Vec::new(),
             recopied_entry: None,
             has_lost_events: false,
-            packer: PackBuilder::default(),
+            pack_builder: PackBuilder::default(),
             pending_write: None,
             copied_events: 0,
             copied_bytes: 0,
         }
     }
 
-    /// Creates a copier that restarts before the first pack of `earlier` that records one of `filled_lane_gaps`.
+    /// Creates a copier that copies part of the stream again to fill gaps. It reuses the packs of `earlier` up to the
+    /// first pack that records one of `filled_lane_gaps`.
     async fn for_recopy(
         archive: &'a Archive,
         backup: u64,
@@ -468,31 +489,35 @@ impl<'a> StreamCopier<'a> {
     ) -> Result<Self, BackupError> {
         let mut copier =
             Self { recopied_entry: Some(earlier), ..Self::from_entry(archive, earlier.id, backup, None) };
-        let (mut is_reused, mut starts) = (true, BTreeMap::<LaneKey, Offset>::new());
+        let (mut is_reused, mut start_positions) = (true, BTreeMap::<LaneKey, Offset>::new());
         for entry in &earlier.packs {
-            let index = archive.read_index(earlier.id, entry).await?.ok_or_else(|| {
+            let pack_index = archive.read_index(earlier.id, entry).await?.ok_or_else(|| {
                 BackupError::Damaged(format!(
                     "cannot read a backup file of stream {}. {FULL_BACKUP_HINT}",
                     earlier.qualified_name()
                 ))
             })?;
-            is_reused &= !index.lacking.iter().any(|gap| filled_lane_gaps.contains(gap));
+            is_reused &= !pack_index.lacking.iter().any(|gap| filled_lane_gaps.contains(gap));
             if is_reused {
-                copier.add_pack(entry.clone(), index);
+                copier.add_pack(entry.clone(), pack_index);
                 continue;
             }
-            let gaps = index.lacking.iter().map(|gap| (gap.lane, gap.first));
-            for (lane, from) in gaps.chain(index.lanes.iter().map(|part| (part.lane, part.from))) {
-                starts.entry(lane).and_modify(|start| *start = from.min(*start)).or_insert(from);
+            let gaps = pack_index.lacking.iter().map(|gap| (gap.lane, gap.first));
+            for (lane, from) in gaps.chain(pack_index.lanes.iter().map(|part| (part.lane, part.from))) {
+                start_positions.entry(lane).and_modify(|start| *start = from.min(*start)).or_insert(from);
             }
         }
         copier.reported_gap_count = copier.gaps.len();
-        // Lanes that only the replaced packs have are read from where those began, so that dropped events show as a gap.
-        let starts = LanePositions(
-            starts.into_iter().map(|(lane, next)| (lane, LanePosition { next, events: 0 })).collect(),
+        // If a lane appears only in the packs being replaced, read it from its original start. Any events that the
+        // cluster has deleted since then are detected as a gap.
+        let start_positions = LanePositions(
+            start_positions
+                .into_iter()
+                .map(|(lane, next)| (lane, LanePosition { next, events: 0 }))
+                .collect(),
         );
-        copier.packer.set_lane_starts(&starts.cursor(earlier.id), &copier.positions);
-        for (lane, start) in starts.0 {
+        copier.pack_builder.set_lane_starts(&start_positions.cursor(earlier.id), &copier.positions);
+        for (lane, start) in start_positions.0 {
             copier.lane_starts.record(lane, start.next);
             copier.positions.0.entry(lane).or_insert(start);
         }
@@ -501,20 +526,20 @@ impl<'a> StreamCopier<'a> {
 
     /// Returns whether the recopied stream has every event of the earlier backup. If so, only the additional events
     /// count as new.
-    async fn replaces_earlier(&mut self) -> Result<bool, BackupError> {
+    async fn can_replace_earlier_entry(&mut self) -> Result<bool, BackupError> {
         let Some(earlier) = self.recopied_entry.filter(|_| !self.has_lost_events) else { return Ok(false) };
-        if !self.packer.is_empty() {
+        if !self.pack_builder.is_empty() {
             self.flush_pack().await?;
         }
         let events: u64 = self.positions.0.values().map(|reached| reached.events).sum();
         self.copied_events = events.saturating_sub(earlier.events());
-        let is_reached = |entry: &LaneEntry| {
+        let is_lane_fully_recopied = |entry: &LaneEntry| {
             let (new_position, old_position) = (self.positions.0.get(&entry.lane), entry.reached);
             new_position.is_some_and(|new_position| {
                 new_position.next >= old_position.next && new_position.events >= old_position.events
             })
         };
-        Ok(earlier.lanes.iter().all(is_reached))
+        Ok(earlier.lanes.iter().all(is_lane_fully_recopied))
     }
 
     /// Returns the BLAKE3 hash of the last pack.
@@ -550,11 +575,11 @@ impl<'a> StreamCopier<'a> {
         idle_timeout: Duration,
         on_progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<(), BackupError> {
-        let is_new = |(lane, next): &(Lane, Offset)| {
-            let reached = self.positions.0.get(&(*lane).into());
-            *next > reached.map_or(Offset::ZERO, |reached| reached.next)
+        let has_new_events = |(lane, next): &(Lane, Offset)| {
+            let copied_position = self.positions.0.get(&(*lane).into());
+            *next > copied_position.map_or(Offset::ZERO, |copied_position| copied_position.next)
         };
-        let mut pending_lane_ends: HashMap<Lane, Offset> = end.lanes().filter(is_new).collect();
+        let mut pending_lane_ends: HashMap<Lane, Offset> = end.lanes().filter(has_new_events).collect();
         if pending_lane_ends.is_empty() {
             return Ok(());
         }
@@ -574,9 +599,9 @@ impl<'a> StreamCopier<'a> {
         }
         let options = ConsumerOptions { from, timeout: idle_timeout, ..ConsumerOptions::default() };
         let mut consumer = client.consumer(name, options)?;
-        let mut last_progress = Instant::now();
+        let mut last_progress_at = Instant::now();
         while !pending_lane_ends.is_empty() && !self.has_lost_events {
-            let Ok(item) = timeout_at(last_progress + idle_timeout, consumer.next_batch()).await else {
+            let Ok(item) = timeout_at(last_progress_at + idle_timeout, consumer.next_batch()).await else {
                 let open_transactions = Box::pin(timeout(idle_timeout, client.open_transactions(name))).await;
                 let open_transactions = open_transactions.ok().and_then(Result::ok).unwrap_or_default();
                 return match self.defer_open_transactions(&open_transactions, &mut pending_lane_ends) {
@@ -587,40 +612,40 @@ impl<'a> StreamCopier<'a> {
             let item = item?;
             let is_batch = matches!(item, StoredItem::Batch(_));
             if let StoredItem::Mark(mark) = &item {
-                let stalls = consumer.stalled_transactions().borrow().clone();
-                self.defer_stalled(&stalls, &mark.cursor, &mut pending_lane_ends);
+                let stalled_transactions = consumer.stalled_transactions().borrow().clone();
+                self.defer_stalled_lanes(&stalled_transactions, &mark.cursor, &mut pending_lane_ends);
             }
             if self.add_item(item, &mut pending_lane_ends) {
-                last_progress = Instant::now();
+                last_progress_at = Instant::now();
             }
             if is_batch {
                 on_progress(self.copied_events, self.copied_bytes);
             }
-            // Record the lane starts, which the region reports only once. Otherwise the next run would read lanes
-            // without a position from offset 0.
+            // Record each lane's start offset now, because the region reports it only once. Otherwise the next backup
+            // would read lanes that have no position from offset 0.
             if std::mem::take(&mut is_first_read)
                 && let Some(cursor) = consumer.cursor()
             {
-                self.packer.set_lane_starts(cursor, &self.positions);
+                self.pack_builder.set_lane_starts(cursor, &self.positions);
                 cursor.lanes().for_each(|(lane, first)| self.lane_starts.record(lane.into(), first));
             }
-            if self.packer.is_full() {
+            if self.pack_builder.is_full() {
                 self.flush_pack().await?;
                 // Do not count the upload time against the timeout.
-                last_progress = Instant::now();
+                last_progress_at = Instant::now();
             }
         }
         Ok(())
     }
 
     /// Stops waiting for the lanes that were read up to a stalled transaction.
-    fn defer_stalled(
+    fn defer_stalled_lanes(
         &mut self,
-        stalls: &[v1::StalledTransaction],
+        stalled_transactions: &[v1::StalledTransaction],
         read_cursor: &Cursor,
         pending_lane_ends: &mut HashMap<Lane, Offset>,
     ) {
-        for stall in stalls {
+        for stall in stalled_transactions {
             let Some(Ok(lane)) = stall.lane.as_ref().map(Lane::try_from) else { continue };
             let transaction_start = Offset(stall.first);
             if read_cursor.next(lane.origin, lane.partition) >= transaction_start
@@ -636,8 +661,8 @@ impl<'a> StreamCopier<'a> {
         }
     }
 
-    /// If one of `open_transactions` blocks a lane, leaves all unfinished lanes to the next backup, because they may
-    /// share keys with that lane. Returns whether it did.
+    /// If an open transaction blocks any lane, defers all unfinished lanes to the next backup, because they may share
+    /// keys with the blocked lane. Returns whether lanes were deferred.
     fn defer_open_transactions(
         &mut self,
         open_transactions: &[(Lane, Offset)],
@@ -647,39 +672,39 @@ impl<'a> StreamCopier<'a> {
             .iter()
             .any(|(lane, first)| pending_lane_ends.get(lane).is_some_and(|end| first < end));
         if is_blocked {
-            let gap = |(lane, next): (Lane, Offset)| LaneGap {
+            let to_deferred_range = |(lane, next): (Lane, Offset)| LaneGap {
                 lane: lane.into(),
                 first: Offset::ZERO,
                 next,
                 reason: OPEN_TRANSACTION_REASON.to_owned(),
             };
-            self.deferred_ranges.extend(pending_lane_ends.drain().map(gap));
+            self.deferred_ranges.extend(pending_lane_ends.drain().map(to_deferred_range));
         }
         is_blocked
     }
 
-    /// Adds a consumed batch, gap or mark to the pack. Returns whether it counts as progress: marks and batches of
-    /// completed lanes do not.
+    /// Adds a consumed batch, gap or cursor update to the pack. Returns whether the copy made progress, which is false
+    /// for a cursor update and for a batch of a completed lane.
     fn add_item(&mut self, item: StoredItem, pending_lane_ends: &mut HashMap<Lane, Offset>) -> bool {
         match item {
             StoredItem::Batch(batch) => {
-                let is_awaited = pending_lane_ends.contains_key(&batch.lane);
+                let is_lane_pending = pending_lane_ends.contains_key(&batch.lane);
                 self.copied_events += u64::from(batch.events);
                 self.copied_bytes += batch.bytes.len() as u64;
-                self.packer.add_batch(&batch, &self.positions);
+                self.pack_builder.add_batch(&batch, &self.positions);
                 advance_lane(pending_lane_ends, batch.lane, batch.base.plus(u64::from(batch.events)));
-                is_awaited
+                is_lane_pending
             }
             StoredItem::Gap(gap) => {
                 self.has_lost_events |=
                     self.recopied_entry.is_some_and(|earlier| filled_gaps::loses_events(earlier, &gap));
                 advance_lane(pending_lane_ends, gap.lane, gap.next);
-                self.packer.add_gap(gap, &self.positions);
+                self.pack_builder.add_gap(gap, &self.positions);
                 true
             }
             StoredItem::Mark(mark) => {
                 mark.cursor.lanes().for_each(|(lane, next)| advance_lane(pending_lane_ends, lane, next));
-                self.packer.advance_to(&mark.cursor, &self.positions);
+                self.pack_builder.advance_to(&mark.cursor, &self.positions);
                 false
             }
         }
@@ -688,9 +713,9 @@ impl<'a> StreamCopier<'a> {
     /// Seals the current pack and starts uploading it. At most one upload is in flight.
     async fn flush_pack(&mut self) -> Result<(), BackupError> {
         self.wait_for_write().await?;
-        let previous_hash = self.last_pack_hash().map(str::to_owned);
+        let previous_pack_hash = self.last_pack_hash().map(str::to_owned);
         let SealedPack { index, blake3, bytes } =
-            std::mem::take(&mut self.packer).seal(self.stream_id, previous_hash);
+            std::mem::take(&mut self.pack_builder).seal(self.stream_id, previous_pack_hash);
         let entry = PackEntry {
             backup: self.backup_number,
             blake3: blake3.to_hex().to_string(),
@@ -716,7 +741,7 @@ impl<'a> StreamCopier<'a> {
         name: &str,
         settings: &v1::StreamSettings,
     ) -> Result<StreamEntry, BackupError> {
-        if !self.packer.is_empty() {
+        if !self.pack_builder.is_empty() {
             self.flush_pack().await?;
         }
         self.wait_for_write().await?;
@@ -726,15 +751,15 @@ impl<'a> StreamCopier<'a> {
             first: self.lane_starts.start(lane, &self.gaps),
         });
         let lanes: Vec<LaneEntry> = lanes.collect();
-        let mut deferred = std::mem::take(&mut self.deferred_ranges);
+        let mut deferred_ranges = std::mem::take(&mut self.deferred_ranges);
         // Shrink the deferred ranges to what is still unread, because a transaction may have ended while other lanes
         // were read.
-        deferred.retain_mut(|gap| {
+        deferred_ranges.retain_mut(|gap| {
             let reached = self.positions.0.get(&gap.lane).map_or(Offset::ZERO, |reached| reached.next);
             gap.first = gap.first.max(reached);
             gap.first < gap.next
         });
-        deferred.sort_by_key(|gap| gap.lane);
+        deferred_ranges.sort_by_key(|gap| gap.lane);
         Ok(StreamEntry {
             id: self.stream_id,
             tenant: tenant.to_owned(),
@@ -744,7 +769,7 @@ impl<'a> StreamCopier<'a> {
             lanes,
             packs: self.packs,
             lacking: self.gaps,
-            deferred,
+            deferred: deferred_ranges,
             as_of: None,
             groups: Vec::new(),
         })

@@ -13,28 +13,30 @@ use crate::{KeepPolicy, plan_prune, prune};
 
 const STREAM: StreamId = StreamId(7);
 
-fn location(dir: &TempDir) -> Location {
+fn dir_location(dir: &TempDir) -> Location {
     Location::new(dir.path().to_str().unwrap(), Duration::from_secs(9)).unwrap()
 }
 
 async fn open_archive(dir: &TempDir) -> Archive {
-    Archive::open_or_create(&location(dir), "c").await.unwrap()
+    Archive::open_or_create(&dir_location(dir), "c").await.unwrap()
 }
 
 /// Starts copying a stream for a backup.
 async fn new_copier<'a>(
     archive: &'a Archive,
     id: StreamId,
-    backup: u64,
-    previous: Option<&StreamEntry>,
+    backup_number: u64,
+    previous_entry: Option<&StreamEntry>,
 ) -> StreamCopier<'a> {
-    StreamCopier::new(archive, id, backup, previous, &archive.list_packs().await.unwrap()).await.unwrap()
+    StreamCopier::new(archive, id, backup_number, previous_entry, &archive.list_packs().await.unwrap())
+        .await
+        .unwrap()
 }
 
 impl StreamCopier<'_> {
     /// Writes `batches` as one pack and waits until it is stored.
     async fn store_pack(&mut self, batches: &[StoredBatch]) {
-        batches.iter().for_each(|batch| self.packer.add_batch(batch, &self.positions));
+        batches.iter().for_each(|batch| self.pack_builder.add_batch(batch, &self.positions));
         self.flush_pack().await.unwrap();
         self.wait_for_write().await.unwrap();
     }
@@ -45,7 +47,7 @@ impl StreamCopier<'_> {
     }
 }
 
-fn manifest(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Manifest {
+fn test_manifest(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Manifest {
     Manifest {
         number,
         cluster: "c".into(),
@@ -83,7 +85,7 @@ async fn read_offsets(archive: &Archive, entry: &StreamEntry) -> Result<BTreeMap
 async fn concurrent_interrupted_runs_leave_no_gap() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;
-    // The two runs start with different partitions.
+    // Two concurrent runs of the same backup start with different partitions.
     let mut shorter_run = new_copier(&archive, STREAM, 1, None).await;
     let mut longer_run = new_copier(&archive, STREAM, 1, None).await;
     shorter_run.store_pack(&[batch(0, 0, 10)]).await;
@@ -97,7 +99,7 @@ async fn concurrent_interrupted_runs_leave_no_gap() {
     let expected = BTreeMap::from([(0, vec![0, 1, 2]), (1, (0..9).collect())]);
     assert_eq!(read_offsets(&archive, &complete_entry).await, Ok(expected));
 
-    // Reading detects a backup that mixes the two chains.
+    // Reading must fail if a backup mixes packs from the two runs.
     let mut mixed_entry = complete_entry.clone();
     mixed_entry.packs[0] = shorter_run.packs[0].clone();
     assert!(read_offsets(&archive, &mixed_entry).await.unwrap_err().contains("events are missing"));
@@ -109,14 +111,14 @@ async fn concurrent_interrupted_runs_leave_no_gap() {
 async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;
-    let (location, deleted_stream_id) = (&location(&dir), StreamId(8));
+    let (location, deleted_stream_id) = (&dir_location(&dir), StreamId(8));
     let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
     first_backup.store_pack(&[batch(0, 0, 10)]).await;
     let first_backup = first_backup.into_entry().await;
     let mut deleted_entry = new_copier(&archive, deleted_stream_id, 1, None).await;
     deleted_entry.store_pack(&[batch(0, 0, 2)]).await;
     let deleted_entry = deleted_entry.into_entry().await;
-    archive.commit_backup(&manifest(1, 1000, &[&first_backup, &deleted_entry])).await.unwrap();
+    archive.commit_backup(&test_manifest(1, 1000, &[&first_backup, &deleted_entry])).await.unwrap();
 
     // Two runs create backup 2, and only one of them commits.
     let mut losing_run = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
@@ -124,7 +126,7 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     losing_run.store_pack(&[batch(0, 10, 1)]).await;
     second_backup.store_pack(&[batch(0, 10, 2)]).await;
     let second_backup = second_backup.into_entry().await;
-    archive.commit_backup(&manifest(2, 2000, &[&second_backup])).await.unwrap();
+    archive.commit_backup(&test_manifest(2, 2000, &[&second_backup])).await.unwrap();
 
     // Backup 3 is in progress, with the existing stream and a new one.
     let mut third_backup = new_copier(&archive, STREAM, 3, Some(&second_backup)).await;
@@ -132,8 +134,8 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     let mut new_stream = new_copier(&archive, StreamId(9), 3, None).await;
     new_stream.store_pack(&[batch(0, 0, 4)]).await;
 
-    let keep_two = KeepPolicy { latest_count: NonZeroUsize::new(2), max_age: None };
-    let plan = plan_prune(location, keep_two).await.unwrap();
+    let keep_two_policy = KeepPolicy { latest_backup_count: NonZeroUsize::new(2), max_age: None };
+    let plan = plan_prune(location, keep_two_policy).await.unwrap();
     assert!(plan.backups.iter().all(|backup| backup.is_kept));
     assert_eq!(
         plan.packs_to_remove,
@@ -147,9 +149,9 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     .await;
     assert_eq!(plan.unwrap().removed_backups(), [0; 0]);
 
-    let keep_one =
-        KeepPolicy { latest_count: NonZeroUsize::new(1), max_age: Some(Duration::from_millis(999)) };
-    let plan = plan_prune(location, keep_one).await.unwrap();
+    let keep_one_policy =
+        KeepPolicy { latest_backup_count: NonZeroUsize::new(1), max_age: Some(Duration::from_millis(999)) };
+    let plan = plan_prune(location, keep_one_policy).await.unwrap();
     assert_eq!(plan.removed_backups(), [1]);
     assert_eq!(
         plan.packs_to_remove,
@@ -157,25 +159,25 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     );
     // Simulate a prune that was killed after removing the manifests. The next one removes the packs.
     archive.remove(&plan.removed_backups(), &[]).await.unwrap();
-    let plan = plan_prune(location, keep_one).await.unwrap();
+    let plan = plan_prune(location, keep_one_policy).await.unwrap();
     assert_eq!((plan.removed_backups().len(), plan.packs_to_remove.len(), plan.is_empty()), (0, 2, false));
     prune(&plan).await.unwrap();
     prune(&plan).await.unwrap();
-    assert!(plan_prune(location, keep_one).await.unwrap().is_empty());
+    assert!(plan_prune(location, keep_one_policy).await.unwrap().is_empty());
     assert!(!dir.path().join("streams/8").exists());
 
     // The run that lost the race cannot commit under the backup number that pruning has freed.
     let losing_run = losing_run.into_entry().await;
     assert!(
         archive
-            .commit_backup(&manifest(1, 1500, &[&losing_run]))
+            .commit_backup(&test_manifest(1, 1500, &[&losing_run]))
             .await
             .unwrap_err()
             .to_string()
             .contains("another process")
     );
     let (third_backup, new_stream) = (third_backup.into_entry().await, new_stream.into_entry().await);
-    archive.commit_backup(&manifest(3, 3000, &[&third_backup, &new_stream])).await.unwrap();
+    archive.commit_backup(&test_manifest(3, 3000, &[&third_backup, &new_stream])).await.unwrap();
     let stored_packs = archive.list_packs().await.unwrap();
     assert_eq!(
         archive
@@ -198,8 +200,8 @@ async fn events_trimmed_before_first_backup_are_not_a_gap_in_next() {
     cursor.set(origin, Partition(0), Offset(10));
     cursor.set(origin, Partition(1), Offset(5));
     let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
-    first_backup.packer.add_batch(&retained_batch, &first_backup.positions);
-    first_backup.packer.set_lane_starts(&cursor, &first_backup.positions);
+    first_backup.pack_builder.add_batch(&retained_batch, &first_backup.positions);
+    first_backup.pack_builder.set_lane_starts(&cursor, &first_backup.positions);
     let first_backup = first_backup.into_entry().await;
 
     let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
@@ -218,7 +220,7 @@ async fn full_backup_makes_earlier_packs_prunable() {
     let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
     first_backup.store_pack(&[batch(0, 0, 10)]).await;
     let first_backup = first_backup.into_entry().await;
-    archive.commit_backup(&manifest(1, 1000, &[&first_backup])).await.unwrap();
+    archive.commit_backup(&test_manifest(1, 1000, &[&first_backup])).await.unwrap();
     // The full backup is interrupted and then resumed.
     let mut full_backup = new_copier(&archive, STREAM, 2, None).await;
     full_backup.store_pack(&[batch(0, 8, 2)]).await;
@@ -226,8 +228,8 @@ async fn full_backup_makes_earlier_packs_prunable() {
     full_backup.store_pack(&[batch(0, 10, 5)]).await;
     let full_backup = full_backup.into_entry().await;
     assert_eq!((full_backup.packs.len(), full_backup.events()), (2, 7));
-    archive.commit_backup(&manifest(2, 2000, &[&full_backup])).await.unwrap();
-    let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
+    archive.commit_backup(&test_manifest(2, 2000, &[&full_backup])).await.unwrap();
+    let plan = plan_prune(&dir_location(&dir), KeepPolicy::default()).await.unwrap();
     assert_eq!(
         (plan.removed_backups(), plan.packs_to_remove),
         (vec![1], vec![(STREAM, first_backup.packs[0].clone())])
@@ -245,7 +247,7 @@ async fn inaccessible_stream_survives_pruning() {
         stream.store_pack(&[batch(0, 0, 4)]).await;
         first_backup.push(stream.into_entry().await);
     }
-    archive.commit_backup(&manifest(1, 1000, &first_backup.iter().collect::<Vec<_>>())).await.unwrap();
+    archive.commit_backup(&test_manifest(1, 1000, &first_backup.iter().collect::<Vec<_>>())).await.unwrap();
     for number in [2, 3] {
         let mut previous = PreviousBackup::new(archive.find_backup(None).await.unwrap());
         let mut streams = vec![first_backup[0].clone()];
@@ -256,12 +258,12 @@ async fn inaccessible_stream_survives_pruning() {
             streams.extend(PreviousBackup::carry_forward(previous.number, entry, result).unwrap());
         }
         archive
-            .commit_backup(&manifest(number, number * 1000, &streams.iter().collect::<Vec<_>>()))
+            .commit_backup(&test_manifest(number, number * 1000, &streams.iter().collect::<Vec<_>>()))
             .await
             .unwrap();
     }
 
-    let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
+    let plan = plan_prune(&dir_location(&dir), KeepPolicy::default()).await.unwrap();
     assert_eq!(
         (plan.removed_backups(), &plan.packs_to_remove[..]),
         (vec![1, 2], &[(deleted_stream_id, first_backup[2].packs[0].clone())][..])
@@ -281,42 +283,43 @@ async fn inaccessible_stream_survives_pruning() {
 async fn prune_keeps_last_complete_backup_and_reports_losses() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;
-    let (location, deleted_stream_id) = (&location(&dir), StreamId(8));
+    let (location, deleted_stream_id) = (&dir_location(&dir), StreamId(8));
     let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
     first_backup.store_pack(&[batch(0, 0, 10)]).await;
     let first_backup = first_backup.into_entry().await;
     let mut deleted_entry = new_copier(&archive, deleted_stream_id, 1, None).await;
     deleted_entry.store_pack(&[batch(0, 0, 2)]).await;
     let deleted_entry = deleted_entry.into_entry().await;
-    archive.commit_backup(&manifest(1, 1000, &[&first_backup, &deleted_entry])).await.unwrap();
+    archive.commit_backup(&test_manifest(1, 1000, &[&first_backup, &deleted_entry])).await.unwrap();
     // The region had deleted the first events by the time of the full backup.
     let mut full_backup = new_copier(&archive, STREAM, 2, None).await;
     full_backup.store_pack(&[batch(0, 7, 5)]).await;
     let full_backup = full_backup.into_entry().await;
-    archive.commit_backup(&manifest(2, 2000, &[&full_backup])).await.unwrap();
+    archive.commit_backup(&test_manifest(2, 2000, &[&full_backup])).await.unwrap();
 
-    let keep = |backup_count| KeepPolicy { latest_count: NonZeroUsize::new(backup_count), max_age: None };
+    let keep_latest_policy =
+        |backup_count| KeepPolicy { latest_backup_count: NonZeroUsize::new(backup_count), max_age: None };
     let expected_losses = [("default/s7", 7), ("default/s8", 2)]
         .map(|(stream, events)| StreamEventCount { stream: stream.to_owned(), events });
-    assert_eq!(plan_prune(location, keep(1)).await.unwrap().lost_events, expected_losses);
-    assert!(plan_prune(location, keep(2)).await.unwrap().lost_events.is_empty());
+    assert_eq!(plan_prune(location, keep_latest_policy(1)).await.unwrap().lost_events, expected_losses);
+    assert!(plan_prune(location, keep_latest_policy(2)).await.unwrap().lost_events.is_empty());
 
     // Truncate a pack of the latest backup.
     let file = dir.path().join(format!("streams/7/00000002-{}", full_backup.packs[0].blake3));
     let bytes = std::fs::read(&file).unwrap();
     std::fs::write(&file, &bytes[1..]).unwrap();
-    let message = plan_prune(location, keep(1)).await.err().unwrap().to_string();
+    let message = plan_prune(location, keep_latest_policy(1)).await.err().unwrap().to_string();
     assert!(message.contains("nothing was deleted") && message.contains("create --full"), "{message}");
     assert_eq!(archive.backup_numbers().await.unwrap(), [1, 2]);
 
     // Once a complete backup follows the damaged backup, the damaged backup does not count towards the two to keep.
     let mut third_backup = new_copier(&archive, STREAM, 3, None).await;
     third_backup.store_pack(&[batch(0, 7, 6)]).await;
-    archive.commit_backup(&manifest(3, 3000, &[&third_backup.into_entry().await])).await.unwrap();
-    let plan = plan_prune(location, keep(2)).await.unwrap();
+    archive.commit_backup(&test_manifest(3, 3000, &[&third_backup.into_entry().await])).await.unwrap();
+    let plan = plan_prune(location, keep_latest_policy(2)).await.unwrap();
     assert_eq!(plan.removed_backups(), [0; 0]);
     assert_eq!(plan.backups.iter().map(|backup| backup.is_complete).collect::<Vec<_>>(), [true, false, true]);
-    assert_eq!(plan_prune(location, keep(1)).await.unwrap().removed_backups(), [1, 2]);
+    assert_eq!(plan_prune(location, keep_latest_policy(1)).await.unwrap().removed_backups(), [1, 2]);
 }
 
 #[tokio::test]
@@ -327,16 +330,16 @@ async fn transaction_offsets_do_not_count_as_lost_events() {
     let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
     first_backup.store_pack(&[batch(0, 0, 10), batch(0, 11, 4)]).await;
     let first_backup = first_backup.into_entry().await;
-    archive.commit_backup(&manifest(1, 1000, &[&first_backup])).await.unwrap();
+    archive.commit_backup(&test_manifest(1, 1000, &[&first_backup])).await.unwrap();
     let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
     second_backup.store_pack(&[batch(0, 20, 5)]).await;
     let second_backup = second_backup.into_entry().await;
-    archive.commit_backup(&manifest(2, 2000, &[&second_backup])).await.unwrap();
+    archive.commit_backup(&test_manifest(2, 2000, &[&second_backup])).await.unwrap();
 
     assert!(
         LaneRanges::from_entry(&second_backup).all_start_at_zero(&second_backup.positions().cursor(STREAM))
     );
-    let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
+    let plan = plan_prune(&dir_location(&dir), KeepPolicy::default()).await.unwrap();
     assert_eq!(plan.removed_backups(), [1]);
     assert!(plan.lost_events.is_empty(), "{:?}", plan.lost_events);
 }
@@ -347,27 +350,27 @@ async fn next_backup_skips_trailing_transaction_offsets() {
     let archive = open_archive(&dir).await;
     // Partition 0 ends with a marker, and partition 1 has nothing but an aborted transaction.
     let committed_batch = batch(0, 0, 2);
-    let mut end = Cursor::start(STREAM);
-    end.set(committed_batch.lane.origin, Partition(0), Offset(3));
-    end.set(committed_batch.lane.origin, Partition(1), Offset(5));
-    let mark = || StoredItem::Mark(Mark { cursor: end.clone(), caught_up: true });
-    let mut pending_lane_ends = end.lanes().collect();
+    let mut end_cursor = Cursor::start(STREAM);
+    end_cursor.set(committed_batch.lane.origin, Partition(0), Offset(3));
+    end_cursor.set(committed_batch.lane.origin, Partition(1), Offset(5));
+    let new_cursor_mark = || StoredItem::Mark(Mark { cursor: end_cursor.clone(), caught_up: true });
+    let mut pending_lane_ends = end_cursor.lanes().collect();
     let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
     first_backup.add_item(StoredItem::Batch(committed_batch), &mut pending_lane_ends);
-    first_backup.add_item(mark(), &mut pending_lane_ends);
+    first_backup.add_item(new_cursor_mark(), &mut pending_lane_ends);
     assert!(pending_lane_ends.is_empty());
     let first_backup = first_backup.into_entry().await;
 
     let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
     assert_eq!(
         second_backup.positions.cursor(STREAM),
-        end,
+        end_cursor,
         "a region that has dropped these would name a gap"
     );
-    second_backup.add_item(mark(), &mut pending_lane_ends);
-    assert!(second_backup.packer.is_empty(), "nothing is new");
+    second_backup.add_item(new_cursor_mark(), &mut pending_lane_ends);
+    assert!(second_backup.pack_builder.is_empty(), "nothing is new");
     second_backup.add_item(StoredItem::Batch(batch(1, 5, 1)), &mut pending_lane_ends);
-    second_backup.add_item(mark(), &mut pending_lane_ends);
+    second_backup.add_item(new_cursor_mark(), &mut pending_lane_ends);
     let second_backup = second_backup.into_entry().await;
     assert_eq!((second_backup.events(), second_backup.lacking.len()), (3, 0));
     assert_eq!(
@@ -397,11 +400,11 @@ async fn refuses_to_build_on_corrupt_pack() {
 async fn newer_format_is_rejected_and_not_pruned() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;
-    archive.commit_backup(&manifest(1, 1000, &[])).await.unwrap();
+    archive.commit_backup(&test_manifest(1, 1000, &[])).await.unwrap();
     std::fs::write(dir.path().join("backups/00000002.json"), r#"{"format":2,"parts":[]}"#).unwrap();
     let message = archive.require_backup(None).await.unwrap_err().to_string();
     assert!(message.contains("format 2") && message.contains("Do not remove the file"), "{message}");
-    assert!(plan_prune(&location(&dir), KeepPolicy::default()).await.is_err());
+    assert!(plan_prune(&dir_location(&dir), KeepPolicy::default()).await.is_err());
     assert_eq!(archive.require_backup(Some(1)).await.unwrap().number, 1);
 }
 
@@ -445,41 +448,43 @@ async fn recopies_to_fill_gap_unless_events_would_be_lost() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;
     let events = |partition, base, count| StoredItem::Batch(batch(partition, base, count));
-    let gap = |partition, first_backup, next_run| {
+    let new_gap_item = |partition, first_backup, next_run| {
         let (lane, reason) = (batch(partition, 0, 1).lane, "skipped".to_owned());
         StoredItem::Gap(Gap { lane, first: Offset(first_backup), next: Offset(next_run), reason })
     };
     let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
     first_backup.store_pack(&[batch(0, 0, 4)]).await;
-    // Partition 1 begins with the gap, in the second pack.
-    for item in [events(0, 4, 2), gap(1, 0, 2), events(1, 2, 3)] {
+    // Partition 1 first appears in the second pack, and starts with a gap.
+    for item in [events(0, 4, 2), new_gap_item(1, 0, 2), events(1, 2, 3)] {
         first_backup.add_item(item, &mut HashMap::new());
     }
     let first_backup = first_backup.into_entry().await;
-    let copy_again = async |items: Vec<StoredItem>| {
+    let recopy_stream = async |items: Vec<StoredItem>| {
         let mut resumed_copy =
             StreamCopier::for_recopy(&archive, 2, &first_backup, &first_backup.lacking).await.unwrap();
-        let starts: Vec<u64> = resumed_copy.positions.0.values().map(|reached| reached.next.0).collect();
-        assert_eq!(starts, [4, 0]);
+        let start_offsets: Vec<u64> =
+            resumed_copy.positions.0.values().map(|reached| reached.next.0).collect();
+        assert_eq!(start_offsets, [4, 0]);
         for item in items {
             resumed_copy.add_item(item, &mut HashMap::new());
         }
-        if resumed_copy.replaces_earlier().await.unwrap() {
+        if resumed_copy.can_replace_earlier_entry().await.unwrap() {
             Some((resumed_copy.copied_events, resumed_copy.into_entry().await))
         } else {
             None
         }
     };
 
-    let items_with_new_gap = vec![gap(0, 4, 5), events(0, 5, 9), events(1, 0, 5)];
+    let items_with_new_gap = vec![new_gap_item(0, 4, 5), events(0, 5, 9), events(1, 0, 5)];
     assert!(
-        copy_again(items_with_new_gap).await.is_none(),
+        recopy_stream(items_with_new_gap).await.is_none(),
         "retention has dropped an event of the second pack"
     );
-    assert!(copy_again(vec![events(1, 0, 5)]).await.is_none(), "partition 0 was not read to its end");
-    let (_, partly_filled) = copy_again(vec![events(0, 4, 2), gap(1, 0, 1), events(1, 1, 4)]).await.unwrap();
+    assert!(recopy_stream(vec![events(1, 0, 5)]).await.is_none(), "partition 0 was not read to its end");
+    let (_, partly_filled) =
+        recopy_stream(vec![events(0, 4, 2), new_gap_item(1, 0, 1), events(1, 1, 4)]).await.unwrap();
     assert_eq!(partly_filled.lacking.len(), 1);
-    let (new_events, filled_entry) = copy_again(vec![events(0, 4, 2), events(1, 0, 5)]).await.unwrap();
+    let (new_events, filled_entry) = recopy_stream(vec![events(0, 4, 2), events(1, 0, 5)]).await.unwrap();
     assert_eq!(
         (new_events, filled_entry.lacking.len(), &filled_entry.packs[0]),
         (2, 0, &first_backup.packs[0])

@@ -59,13 +59,13 @@ impl StoreErrorKind {
         match self {
             Self::NotFound => format!("cannot {operation}: not found: {message}"),
             Self::Forbidden => {
-                let permissions = if operation.starts_with("delete") {
+                let required_permissions = if operation.starts_with("delete") {
                     "list, read and delete"
                 } else {
                     "list, read and write"
                 };
                 format!(
-                    "permission denied to {operation}: {message}. The command needs {permissions} permissions on this location"
+                    "permission denied to {operation}: {message}. The command needs {required_permissions} permissions on this location"
                 )
             }
             Self::Full => {
@@ -92,25 +92,27 @@ impl StoreErrorKind {
             }
             _ => {}
         }
-        for cause in causes(error) {
-            let kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
-            match kind {
+        for cause in error_chain(error) {
+            let io_error_kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
+            match io_error_kind {
                 Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => return Self::Full,
                 Some(io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem) => {
                     return Self::Forbidden;
                 }
                 _ => {}
             }
-            let kind = cause.downcast_ref::<HttpError>().map(HttpError::kind);
-            if let Some(HttpErrorKind::Connect | HttpErrorKind::Timeout | HttpErrorKind::Interrupted) = kind {
+            let io_error_kind = cause.downcast_ref::<HttpError>().map(HttpError::kind);
+            if let Some(HttpErrorKind::Connect | HttpErrorKind::Timeout | HttpErrorKind::Interrupted) =
+                io_error_kind
+            {
                 return Self::Unreachable;
             }
         }
-        let text = error.to_string();
-        if text.contains("507 Insufficient Storage") {
-            // Some stores report a lack of space with this status.
+        let error_message = error.to_string();
+        if error_message.contains("507 Insufficient Storage") {
+            // Some object stores report that they are full with HTTP status 507.
             Self::Full
-        } else if text.contains("(code: AccessDenied)") {
+        } else if error_message.contains("(code: AccessDenied)") {
             // A bulk delete reports denied access only as a per-object error code in the text.
             Self::Forbidden
         } else {
@@ -119,7 +121,7 @@ impl StoreErrorKind {
     }
 }
 
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+fn error_chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     let mut next_cause = Some(error);
     std::iter::from_fn(move || {
         let error = next_cause?;
@@ -130,15 +132,15 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 
 impl BackupError {
     pub(crate) fn from_store_error(location: &str, operation: String, error: &object_store::Error) -> Self {
-        // Use the root cause, which omits the library's retry details. For errors that a server returned, its response
-        // is two levels down.
+        // Use the root cause, which omits the retry details that `object_store` adds. If the server returned the
+        // error, its response is two levels down the error chain.
         let message = match error {
             object_store::Error::NotFound { source, .. }
             | object_store::Error::PermissionDenied { source, .. }
             | object_store::Error::Unauthenticated { source, .. } => {
                 source.source().unwrap_or(source.as_ref())
             }
-            error => causes(error).last().unwrap_or(error),
+            error => error_chain(error).last().unwrap_or(error),
         };
         Self::Store {
             location: location.to_owned(),
@@ -148,39 +150,39 @@ impl BackupError {
         }
     }
 
-    /// Returns whether permission was denied, which leaves open whether the stream exists.
-    pub(crate) fn is_denied(&self) -> bool {
+    /// Returns whether permission was denied. If so, the stream may or may not exist.
+    pub(crate) fn is_permission_denied(&self) -> bool {
         matches!(self, Self::Client(SdkError::Refused(error)) if error.reason == Reason::PermissionDenied)
     }
 
     /// Returns whether the stream does not exist, or was deleted or recreated.
     pub(crate) fn is_not_found(&self) -> bool {
         use Reason::{StreamNotFound, StreamRecreated, TenantNotFound};
-        let rejection = match self {
+        let rejection_reason = match self {
             Self::Client(SdkError::Refused(error))
             | Self::Consume(ConsumeError::Client(SdkError::Refused(error))) => Some(error.reason),
             Self::Consume(ConsumeError::OtherStream { .. }) => return true,
             _ => None,
         };
-        matches!(rejection, Some(StreamNotFound | StreamRecreated | TenantNotFound))
+        matches!(rejection_reason, Some(StreamNotFound | StreamRecreated | TenantNotFound))
     }
 }
 
 /// Reduces a store's error to one line: the `Code` and `Message` of an XML response, or else the truncated text.
-fn summarise_response(text: &str) -> String {
+fn summarise_response(response_text: &str) -> String {
     const MAX_SUMMARY_CHARS: usize = 300;
-    let element = |name: &str| {
-        let (_, rest) = text.split_once(&format!("<{name}>"))?;
+    let extract_xml_element = |name: &str| {
+        let (_, rest) = response_text.split_once(&format!("<{name}>"))?;
         Some(rest.split_once("</")?.0)
     };
-    if let (Some(code), Some(message)) = (element("Code"), element("Message")) {
+    if let (Some(code), Some(message)) = (extract_xml_element("Code"), extract_xml_element("Message")) {
         return format!("{code} ({})", message.trim_end_matches('.'));
     }
-    let text: Vec<&str> = text.split_whitespace().collect();
-    let text = text.join(" ");
-    match text.char_indices().nth(MAX_SUMMARY_CHARS) {
-        Some((index, _)) => format!("{}…", &text[..index]),
-        None => text,
+    let response_text: Vec<&str> = response_text.split_whitespace().collect();
+    let response_text = response_text.join(" ");
+    match response_text.char_indices().nth(MAX_SUMMARY_CHARS) {
+        Some((index, _)) => format!("{}…", &response_text[..index]),
+        None => response_text,
     }
 }
 
@@ -204,11 +206,12 @@ mod tests {
         assert!(error_message(generic_error(Box::new(timeout))).contains("is unreachable"));
         let xml = "403 <Error><Code>AccessDenied</Code><Message>Access Denied.</Message></Error>";
         let path = "a".to_owned();
-        let rejection = error_message(object_store::Error::PermissionDenied { path, source: xml.into() });
+        let rejection_reason =
+            error_message(object_store::Error::PermissionDenied { path, source: xml.into() });
         assert!(
-            rejection
+            rejection_reason
                 .contains("permission denied to write it: AccessDenied (Access Denied). The command needs"),
-            "{rejection}"
+            "{rejection_reason}"
         );
     }
 }

@@ -30,8 +30,9 @@ impl LaneRanges {
             .collect()
     }
 
-    /// Counts the offsets that are not in `others`, which is an upper bound on the number of events.
-    pub fn offsets_not_in(&self, others: &Self) -> u64 {
+    /// Counts the offsets in these ranges that `others` does not cover. The result is an upper bound on the number of
+    /// missing events.
+    pub fn count_offsets_not_in(&self, others: &Self) -> u64 {
         let missing_offsets = self.0.iter().map(|(lane, (first, next))| {
             let (from, to) = others.0.get(lane).copied().unwrap_or((*next, *next));
             let offsets_before = from.0.min(next.0).saturating_sub(first.0);
@@ -49,13 +50,13 @@ impl LaneRanges {
     /// Counts the events that a region retains before the start of these ranges. For a lane without a range, its offset
     /// in `end` counts as the start.
     pub fn count_older_retained(&self, end: &Cursor, retained: &[v1::KeptLane]) -> u64 {
-        let older_counts = retained.iter().filter_map(|retained| {
+        let older_event_counts = retained.iter().filter_map(|retained| {
             let lane = Lane::try_from(retained.lane.as_ref()?).ok()?;
-            let first = self.start(lane).unwrap_or_else(|| end.next(lane.origin, lane.partition));
+            let start_offset = self.start(lane).unwrap_or_else(|| end.next(lane.origin, lane.partition));
             // Events that are about to be deleted do not count.
-            Some(first.0.min(retained.next).saturating_sub(retained.kept_from))
+            Some(start_offset.0.min(retained.next).saturating_sub(retained.kept_from))
         });
-        older_counts.sum()
+        older_event_counts.sum()
     }
 
     fn start(&self, lane: Lane) -> Option<Offset> {
@@ -101,11 +102,11 @@ fn start_offset(entry: &LaneEntry, gaps: &[LaneGap]) -> Offset {
 fn infer_start(lane: LaneKey, position: LanePosition, gaps: &[LaneGap]) -> Offset {
     let (mut offset, mut remaining_events) = (position.next.0, position.events);
     for gap in gaps.iter().rev().filter(|gap| gap.lane == lane) {
-        let run_length = offset.saturating_sub(gap.next.0);
-        if run_length >= remaining_events {
+        let events_after_gap = offset.saturating_sub(gap.next.0);
+        if events_after_gap >= remaining_events {
             break;
         }
-        (offset, remaining_events) = (gap.first.0, remaining_events - run_length);
+        (offset, remaining_events) = (gap.first.0, remaining_events - events_after_gap);
     }
     Offset(offset.saturating_sub(remaining_events))
 }
@@ -120,7 +121,7 @@ mod tests {
         LaneKey { partition: Partition(partition), region: RegionId(1), incarnation: Incarnation(1) }
     }
 
-    fn extents(lanes: &[(u32, u64, u64)]) -> LaneRanges {
+    fn lane_ranges(lanes: &[(u32, u64, u64)]) -> LaneRanges {
         lanes
             .iter()
             .map(|(partition, first, next)| (lane(*partition), (Offset(*first), Offset(*next))))
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn infers_lane_start_from_event_count_and_gaps() {
-        let gap = |inferred_start, next| {
+        let new_gap = |inferred_start, next| {
             let (inferred_start, next) = (Offset(inferred_start), Offset(next));
             LaneGap { lane: lane(0), first: inferred_start, next, reason: "gone".into() }
         };
@@ -138,11 +139,11 @@ mod tests {
         };
         assert_eq!(inferred_start(100, 100, &[]), 0);
         assert_eq!(inferred_start(100, 40, &[]), 60);
-        assert_eq!(inferred_start(102, 2, &[gap(0, 100)]), 100);
-        assert_eq!(inferred_start(100, 90, &[gap(50, 60)]), 0);
-        assert_eq!(inferred_start(110, 2, &[gap(0, 100), gap(102, 110)]), 100);
-        assert_eq!(inferred_start(100, 0, &[gap(0, 100)]), 100);
-        let other_lane_gap = LaneGap { lane: lane(1), ..gap(50, 60) };
+        assert_eq!(inferred_start(102, 2, &[new_gap(0, 100)]), 100);
+        assert_eq!(inferred_start(100, 90, &[new_gap(50, 60)]), 0);
+        assert_eq!(inferred_start(110, 2, &[new_gap(0, 100), new_gap(102, 110)]), 100);
+        assert_eq!(inferred_start(100, 0, &[new_gap(0, 100)]), 100);
+        let other_lane_gap = LaneGap { lane: lane(1), ..new_gap(50, 60) };
         assert_eq!(inferred_start(100, 90, &[other_lane_gap]), 10);
     }
 
@@ -164,9 +165,10 @@ mod tests {
     }
 
     #[test]
-    fn counts_offsets_missing_from_other_extents() {
-        let missing_offsets =
-            |one: &[(u32, u64, u64)], other: &[(u32, u64, u64)]| extents(one).offsets_not_in(&extents(other));
+    fn counts_offsets_missing_from_other_ranges() {
+        let missing_offsets = |one: &[(u32, u64, u64)], other: &[(u32, u64, u64)]| {
+            lane_ranges(one).count_offsets_not_in(&lane_ranges(other))
+        };
         assert_eq!(missing_offsets(&[(0, 0, 10)], &[(0, 0, 20)]), 0, "the lane has grown");
         assert_eq!(missing_offsets(&[(0, 0, 10)], &[(0, 4, 20)]), 4, "the lane was copied again");
         assert_eq!(missing_offsets(&[(0, 0, 10)], &[(0, 30, 40)]), 10);
@@ -177,26 +179,34 @@ mod tests {
     #[test]
     fn counts_older_events_retained_in_other_region() {
         let stream = StreamId(7);
-        let mut end = Cursor::start(stream);
+        let mut end_cursor = Cursor::start(stream);
         for (partition, next) in [(0, 100), (1, 50), (2, 0)] {
             let lane = lane(partition);
-            end.set(lane.origin(), lane.partition, Offset(next));
+            end_cursor.set(lane.origin(), lane.partition, Offset(next));
         }
-        let retained = |partition: u32, kept_from, next| v1::KeptLane {
+        let retained_lane = |partition: u32, kept_from, next| v1::KeptLane {
             lane: Some(lane(partition).to_lane(stream).into()),
             kept_from,
             next,
             ..v1::KeptLane::default()
         };
-        assert!(extents(&[(0, 0, 100), (1, 0, 50)]).all_start_at_zero(&end));
-        assert!(!extents(&[(0, 0, 100)]).all_start_at_zero(&end), "nothing is left of the other one");
-        let backed_up_ranges = extents(&[(0, 60, 100)]);
-        assert_eq!(backed_up_ranges.count_older_retained(&end, &[retained(0, 60, 100)]), 0);
+        assert!(lane_ranges(&[(0, 0, 100), (1, 0, 50)]).all_start_at_zero(&end_cursor));
+        assert!(
+            !lane_ranges(&[(0, 0, 100)]).all_start_at_zero(&end_cursor),
+            "nothing is left of the other one"
+        );
+        let backed_up_ranges = lane_ranges(&[(0, 60, 100)]);
+        assert_eq!(backed_up_ranges.count_older_retained(&end_cursor, &[retained_lane(0, 60, 100)]), 0);
         assert_eq!(
-            backed_up_ranges.count_older_retained(&end, &[retained(0, 20, 130), retained(1, 0, 50)]),
+            backed_up_ranges
+                .count_older_retained(&end_cursor, &[retained_lane(0, 20, 130), retained_lane(1, 0, 50)]),
             40 + 50
         );
         // Events that are newer than the backup's end, because they were not mirrored in time, do not count as older.
-        assert_eq!(backed_up_ranges.count_older_retained(&end, &[retained(1, 50, 70), retained(2, 0, 9)]), 0);
+        assert_eq!(
+            backed_up_ranges
+                .count_older_retained(&end_cursor, &[retained_lane(1, 50, 70), retained_lane(2, 0, 9)]),
+            0
+        );
     }
 }

@@ -15,11 +15,11 @@ use crate::manifest::StreamEntry;
 use crate::pack::{LaneGap, LaneKey};
 
 /// The number of lanes that are checked concurrently. Each check is a subscription.
-const CONCURRENT_LANE_CHECKS: usize = 16;
+const MAX_CONCURRENT_LANE_CHECKS: usize = 16;
 
 /// Returns the first gap of each lane that is now readable, or `None` if a check failed or timed out. `end` is the end
 /// of the stream.
-pub(crate) async fn find_filled(
+pub(crate) async fn find_filled_gaps(
     client: &Client,
     earlier_entry: &StreamEntry,
     end: &Cursor,
@@ -29,32 +29,32 @@ pub(crate) async fn find_filled(
     for gap in &earlier_entry.lacking {
         lanes.entry(gap.lane).or_default().push(gap.clone());
     }
-    let checks = lanes.into_values().map(|gaps| async move {
-        let mut unreadable_before = Offset::ZERO;
+    let lane_checks = lanes.into_values().map(|gaps| async move {
+        let mut unreadable_end_offset = Offset::ZERO;
         for gap in gaps {
             // Skip gaps that an earlier check has already shown to be unreadable, for example because retention
             // deleted them.
-            if gap.next <= unreadable_before {
+            if gap.next <= unreadable_end_offset {
                 continue;
             }
-            let check = Box::pin(unreadable_until(client, &earlier_entry.name, &gap, end));
-            match timeout(check_timeout, check).await.ok()?.ok()? {
-                Some(offset) => unreadable_before = offset,
+            let gap_check = Box::pin(unreadable_until(client, &earlier_entry.name, &gap, end));
+            match timeout(check_timeout, gap_check).await.ok()?.ok()? {
+                Some(offset) => unreadable_end_offset = offset,
                 None => return Some(Some(gap)),
             }
         }
         Some(None)
     });
-    let mut checks = std::pin::pin!(stream::iter(checks).buffered(CONCURRENT_LANE_CHECKS));
+    let mut lane_checks = std::pin::pin!(stream::iter(lane_checks).buffered(MAX_CONCURRENT_LANE_CHECKS));
     let mut filled_gaps = Vec::new();
-    while let Some(result) = checks.next().await {
+    while let Some(result) = lane_checks.next().await {
         filled_gaps.extend(result?);
     }
     Some(filled_gaps)
 }
 
-/// Returns an offset at or after the gap's end up to which there are still no events, or `None` if the gap now has
-/// events.
+/// Checks whether a gap's events are now readable, and returns `None` if any is. Otherwise returns the offset at which
+/// the unreadable range ends, which is at or after the end of the gap.
 async fn unreadable_until(
     client: &Client,
     stream: &str,
@@ -80,13 +80,13 @@ async fn unreadable_until(
     }
 }
 
-/// Returns whether a gap met while recopying covers offsets that the earlier backup has.
+/// Returns whether `gap`, found while copying the stream again, overlaps events that the earlier backup contains.
 pub(crate) fn loses_events(earlier_entry: &StreamEntry, gap: &Gap) -> bool {
     let lane = LaneKey::from(gap.lane);
     let Some(entry) = earlier_entry.lanes.iter().find(|entry| entry.lane == lane) else { return false };
     let known_gap = earlier_entry.lacking.iter().filter(|known_gap| known_gap.lane == lane);
-    let first_backed_up = known_gap.fold(gap.first, |offset, known_gap| {
+    let first_backed_up_offset = known_gap.fold(gap.first, |offset, known_gap| {
         if known_gap.first <= offset { offset.max(known_gap.next) } else { offset }
     });
-    first_backed_up < gap.next.min(entry.reached.next)
+    first_backed_up_offset < gap.next.min(entry.reached.next)
 }

@@ -15,7 +15,7 @@ use crate::pack::LaneKey;
 type OffsetRanges = Vec<Range<u64>>;
 
 /// Adds a range that starts at or after all earlier ones.
-fn append(ranges: &mut OffsetRanges, range: Range<u64>) {
+fn append_range(ranges: &mut OffsetRanges, range: Range<u64>) {
     match ranges.last_mut() {
         _ if range.is_empty() => {}
         Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
@@ -24,7 +24,7 @@ fn append(ranges: &mut OffsetRanges, range: Range<u64>) {
 }
 
 /// Returns the ranges that overlap `bounds`, clipped to it.
-fn clip(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+fn clip_ranges(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let Range { start, end } = bounds;
     let candidate_ranges = &ranges[ranges.partition_point(|range| range.end <= start)..];
     candidate_ranges
@@ -39,11 +39,11 @@ fn lane_key(lane: &v1::Lane) -> Option<LaneKey> {
 
 fn group_by_lane(ranges: &[v1::OffsetRange]) -> BTreeMap<LaneKey, OffsetRanges> {
     let to_tuple = |range: &v1::OffsetRange| Some((lane_key(range.lane.as_ref()?)?, range.first, range.next));
-    let mut sorted: Vec<(LaneKey, u64, u64)> = ranges.iter().filter_map(to_tuple).collect();
-    sorted.sort_unstable();
+    let mut sorted_ranges: Vec<(LaneKey, u64, u64)> = ranges.iter().filter_map(to_tuple).collect();
+    sorted_ranges.sort_unstable();
     let mut lanes: BTreeMap<LaneKey, OffsetRanges> = BTreeMap::new();
-    for (lane, first, next) in sorted {
-        append(lanes.entry(lane).or_default(), first..next);
+    for (lane, first, next) in sorted_ranges {
+        append_range(lanes.entry(lane).or_default(), first..next);
     }
     lanes
 }
@@ -55,11 +55,12 @@ fn lane_ranges(lanes: &BTreeMap<LaneKey, OffsetRanges>, lane: LaneKey) -> &[Rang
 /// The progress of one group. Restored events are numbered from 0 in each partition.
 #[derive(Default)]
 pub(crate) struct GroupProgress {
-    handled_in_backup: BTreeMap<LaneKey, OffsetRanges>,
+    backup_handled_ranges: BTreeMap<LaneKey, OffsetRanges>,
     jobs_in_backup: BTreeMap<(LaneKey, u64), v1::StoredJob>,
-    handled_after_restore: BTreeMap<Partition, OffsetRanges>,
-    /// Unfinished jobs in restore order, with their new numbers as offsets.
-    pub jobs: Vec<v1::StoredJob>,
+    restored_handled_ranges: BTreeMap<Partition, OffsetRanges>,
+    /// Unfinished jobs in restore order. Each job's `offset` is the index of its event among the restored events of its
+    /// partition.
+    pub restored_jobs: Vec<v1::StoredJob>,
 }
 
 impl GroupProgress {
@@ -68,21 +69,21 @@ impl GroupProgress {
         // Treat lost jobs as unhandled, so that they are delivered if the backup has their events.
         for (lane, handled_ranges) in group_by_lane(&state.handled) {
             let (ranges, lost_ranges) =
-                (progress.handled_in_backup.entry(lane).or_default(), lane_ranges(&lost_ranges, lane));
+                (progress.backup_handled_ranges.entry(lane).or_default(), lane_ranges(&lost_ranges, lane));
             for range in handled_ranges {
-                let mut start = range.start;
-                for gap in clip(lost_ranges, range.clone()) {
-                    append(ranges, start..gap.start);
-                    start = gap.end;
+                let mut range_start = range.start;
+                for gap in clip_ranges(lost_ranges, range.clone()) {
+                    append_range(ranges, range_start..gap.start);
+                    range_start = gap.end;
                 }
-                append(ranges, start..range.end);
+                append_range(ranges, range_start..range.end);
             }
         }
         for job in &state.jobs {
             let lane = v1::Lane { stream_id: 1, partition: job.partition, origin: job.origin };
             let Some(lane) = lane_key(&lane) else { continue };
-            let handled_ranges = lane_ranges(&progress.handled_in_backup, lane);
-            if job.again == clip(handled_ranges, job.offset..job.offset + 1).next().is_some() {
+            let handled_ranges = lane_ranges(&progress.backup_handled_ranges, lane);
+            if job.again == clip_ranges(handled_ranges, job.offset..job.offset + 1).next().is_some() {
                 progress.jobs_in_backup.insert((lane, job.offset), job.clone());
             }
         }
@@ -92,34 +93,34 @@ impl GroupProgress {
     /// Records that the events at these `offsets` of a lane are restored with consecutive numbers from
     /// `first_event_number`.
     pub fn add_batch(&mut self, lane: LaneKey, offsets: Range<u64>, first_event_number: u64) {
-        let renumber = |offset: u64| offset - offsets.start + first_event_number;
-        for range in clip(lane_ranges(&self.handled_in_backup, lane), offsets.clone()) {
-            append(
-                self.handled_after_restore.entry(lane.partition).or_default(),
-                renumber(range.start)..renumber(range.end),
+        let to_event_number = |offset: u64| offset - offsets.start + first_event_number;
+        for range in clip_ranges(lane_ranges(&self.backup_handled_ranges, lane), offsets.clone()) {
+            append_range(
+                self.restored_handled_ranges.entry(lane.partition).or_default(),
+                to_event_number(range.start)..to_event_number(range.end),
             );
         }
         for (_, job) in self.jobs_in_backup.range((lane, offsets.start)..(lane, offsets.end)) {
-            self.jobs.push(v1::StoredJob { offset: renumber(job.offset), ..job.clone() });
+            self.restored_jobs.push(v1::StoredJob { offset: to_event_number(job.offset), ..job.clone() });
         }
     }
 
     /// Counts the dead letters, redriven or not, whose events are not in the backup.
     pub fn orphaned_dead_letters(&self) -> usize {
-        let saved_dead_letters = self.jobs_in_backup.values().filter(|job| job.again).count();
-        saved_dead_letters.saturating_sub(self.jobs.iter().filter(|job| job.again).count())
+        let saved_dead_letter_count = self.jobs_in_backup.values().filter(|job| job.again).count();
+        saved_dead_letter_count.saturating_sub(self.restored_jobs.iter().filter(|job| job.again).count())
     }
 
-    /// Returns the number of a partition's first unhandled event.
+    /// Returns the index of the first restored event in `partition` that the group has not handled.
     pub fn position(&self, partition: Partition) -> u64 {
-        let first_range = self.handled_after_restore.get(&partition).and_then(|ranges| ranges.first());
+        let first_range = self.restored_handled_ranges.get(&partition).and_then(|ranges| ranges.first());
         first_range.filter(|range| range.start == 0).map_or(0, |range| range.end)
     }
 
     /// Returns the ranges of handled events that lie after their partition's position.
     pub fn handled_after_position(&self) -> impl Iterator<Item = (Partition, &Range<u64>)> {
         let handled_ranges = self
-            .handled_after_restore
+            .restored_handled_ranges
             .iter()
             .flat_map(|(partition, ranges)| ranges.iter().map(|range| (*partition, range)));
         handled_ranges.filter(|(_, range)| range.start > 0)
@@ -138,7 +139,7 @@ mod tests {
 
     #[test]
     fn progress_follows_events_into_the_merged_lane() {
-        let range = |region, first, next| v1::OffsetRange {
+        let new_offset_range = |region, first, next| v1::OffsetRange {
             lane: Some(lane(region).to_lane(StreamId(7)).into()),
             first,
             next,
@@ -150,8 +151,13 @@ mod tests {
             ..Default::default()
         };
         let mut progress = GroupProgress::new(&v1::GroupState {
-            handled: vec![range(1, 0, 999), range(2, 3, 5), range(2, 0, 2), range(1, 0, 5)],
-            lost: vec![range(2, 4, 5)],
+            handled: vec![
+                new_offset_range(1, 0, 999),
+                new_offset_range(2, 3, 5),
+                new_offset_range(2, 0, 2),
+                new_offset_range(1, 0, 5),
+            ],
+            lost: vec![new_offset_range(2, 4, 5)],
             // An open job, a dead letter, two outdated entries, and the dead letter of a trimmed event.
             jobs: vec![
                 job(2, 2, false),
@@ -167,9 +173,10 @@ mod tests {
             progress.add_batch(lane(region), offsets, number);
         }
         assert_eq!([0, 1].map(|partition| progress.position(Partition(partition))), [11, 0]);
-        let ahead: Vec<_> = progress.handled_after_position().map(|(_, range)| range.clone()).collect();
-        assert_eq!(ahead, [12..13, 14..17]);
-        assert_eq!(progress.jobs.iter().map(|job| job.offset).collect::<Vec<_>>(), [11, 15]);
+        let handled_ranges_ahead: Vec<_> =
+            progress.handled_after_position().map(|(_, new_offset_range)| new_offset_range.clone()).collect();
+        assert_eq!(handled_ranges_ahead, [12..13, 14..17]);
+        assert_eq!(progress.restored_jobs.iter().map(|job| job.offset).collect::<Vec<_>>(), [11, 15]);
         assert_eq!(progress.orphaned_dead_letters(), 1);
     }
 }

@@ -14,7 +14,7 @@ use crate::group_progress::GroupProgress;
 use crate::manifest::{GroupEntry, StreamEntry};
 use crate::merge::MergedBatches;
 
-const CONCURRENT_READS: usize = 16;
+const MAX_CONCURRENT_READS: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the groups of a tenant, by stream name. Returns `None` if the nodes' release cannot export groups.
@@ -22,13 +22,13 @@ pub(crate) async fn export_groups(
     admin: &Admin,
     regions: Vec<String>,
 ) -> Result<Option<HashMap<String, Vec<GroupEntry>>>, BackupError> {
-    let mut names = BTreeSet::new();
+    let mut group_keys = BTreeSet::new();
     for region in regions {
         for group in admin.list_groups_of_region(&region).await? {
-            names.insert((group.stream.unwrap_or_default().stream, group.group, group.active_region));
+            group_keys.insert((group.stream.unwrap_or_default().stream, group.group, group.active_region));
         }
     }
-    let reads = names.into_iter().map(|(stream, name, region)| async move {
+    let group_state_requests = group_keys.into_iter().map(|(stream, name, region)| async move {
         match admin.group_state(&stream, &name, &region).await {
             Ok(state) => Ok(Some((stream, GroupEntry { name, region, state }))),
             Err(SdkError::Refused(error))
@@ -39,10 +39,11 @@ pub(crate) async fn export_groups(
             Err(error) => Err(error),
         }
     });
-    let results: Vec<_> = match stream::iter(reads).buffered(CONCURRENT_READS).try_collect().await {
-        Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(None),
-        results => results?,
-    };
+    let results: Vec<_> =
+        match stream::iter(group_state_requests).buffered(MAX_CONCURRENT_READS).try_collect().await {
+            Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(None),
+            results => results?,
+        };
     let mut groups: HashMap<String, Vec<GroupEntry>> = HashMap::new();
     for (stream, group) in results.into_iter().flatten() {
         groups.entry(stream).or_default().push(group);
@@ -59,17 +60,17 @@ pub struct RestoredGroups {
     pub redelivered_events: BTreeMap<String, u64>,
     /// The queues with dead letters that cannot be redriven because the backup lacks their events, with the number of
     /// such dead letters.
-    pub not_redrivable: BTreeMap<String, usize>,
+    pub orphaned_dead_letters: BTreeMap<String, usize>,
     /// A message for each group that was not restored, with the reason.
     pub failure_messages: Vec<String>,
 }
 
 /// The action to take if a group already exists on the restored stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IfExists {
+pub(crate) enum ExistingGroupPolicy {
     /// Leave the group unchanged, because the stream was complete before this restore and the group may have advanced.
     Keep,
-    /// Set only the group's position, because the stream already existed and so the group's settings are deliberate.
+    /// Set only the group's position. The stream existed before the restore, so the user chose the group's settings.
     SetPosition,
     /// Replace the group's position and settings, because a running consumer created it with defaults on the newly
     /// restored stream.
@@ -81,12 +82,12 @@ pub(crate) struct GroupRestore<'a> {
     pub archive: &'a Archive,
     pub entry: &'a StreamEntry,
     /// The stream's new name.
-    pub name: &'a str,
+    pub stream_name: &'a str,
     /// A client of the region that restored the events, for the stream's tenant.
     pub client: &'a Client,
-    /// For each region of the backup, a client of the region that takes its groups.
+    /// The clients through which groups are restored, keyed by the name of the group's region in the backup.
     pub region_clients: &'a BTreeMap<String, Client>,
-    pub if_exists: IfExists,
+    pub existing_group_policy: ExistingGroupPolicy,
     pub timeout: Duration,
 }
 
@@ -94,13 +95,15 @@ pub(crate) struct GroupRestore<'a> {
 struct RestoredOffsets {
     stream_end: Latest,
     /// The number of restored events in each partition. They are the last events of their lane.
-    restored_counts: BTreeMap<Partition, u64>,
+    restored_event_counts: BTreeMap<Partition, u64>,
 }
 
 impl RestoredOffsets {
     fn offset(&self, partition: Partition, number: u64) -> Offset {
         let end = self.stream_end.cursor.next(self.stream_end.confirmed, partition);
-        Offset(end.0.saturating_sub(self.restored_counts.get(&partition).copied().unwrap_or(0)) + number)
+        Offset(
+            end.0.saturating_sub(self.restored_event_counts.get(&partition).copied().unwrap_or(0)) + number,
+        )
     }
 
     fn lane(&self, partition: Partition) -> Lane {
@@ -109,24 +112,25 @@ impl RestoredOffsets {
 }
 
 impl GroupRestore<'_> {
-    /// Restores the stream's groups. `end` is the end of the stream after its events were restored.
+    /// Restores the stream's groups. `stream_end` is the end of the stream after its events were restored.
     pub async fn run(&self, stream_end: Latest, outcome: &mut RestoredGroups) -> Result<(), BackupError> {
         let groups = &self.entry.groups;
         let mut progress: Vec<GroupProgress> =
             groups.iter().map(|group| GroupProgress::new(&group.state)).collect();
-        let mut offsets = RestoredOffsets { stream_end, restored_counts: BTreeMap::new() };
+        let mut offsets = RestoredOffsets { stream_end, restored_event_counts: BTreeMap::new() };
         let mut batches = MergedBatches::new(self.archive, self.entry);
         while let Some(batch) = batches.next().await? {
-            let number = offsets.restored_counts.entry(batch.lane.partition).or_default();
+            let restored_count = offsets.restored_event_counts.entry(batch.lane.partition).or_default();
             for group in &mut progress {
-                group.add_batch(batch.lane, batch.base_offset.0..batch.end_offset().0, *number);
+                group.add_batch(batch.lane, batch.base_offset.0..batch.end_offset().0, *restored_count);
             }
-            *number += u64::from(batch.event_count);
+            *restored_count += u64::from(batch.event_count);
         }
         let mut unavailable_regions: BTreeMap<&str, String> = BTreeMap::new();
         for (group, progress) in groups.iter().zip(&progress) {
             let (tenant, region) = (&self.entry.tenant, group.region.as_str());
-            let title = format!("group {} of {tenant}/{} in region {region}", group.name, self.name);
+            let group_description =
+                format!("group {} of {tenant}/{} in region {region}", group.name, self.stream_name);
             let is_global = group.settings().scope() == v1::GroupScope::Global;
             let result = match (self.region_clients.get(region), unavailable_regions.get(region)) {
                 // Restore a global group in this region, because it moves by itself to the region where its members
@@ -134,17 +138,22 @@ impl GroupRestore<'_> {
                 _ if is_global => self.restore(self.client, group, progress, &offsets).await,
                 (Some(client), None) => self.restore(client, group, progress, &offsets).await,
                 (Some(_), Some(reason)) => Err(BackupError::Input(reason.clone())),
-                (None, _) => Err(BackupError::Input("the cluster has no nodes in the group's region".to_owned())),
+                (None, _) => {
+                    Err(BackupError::Input("the cluster has no nodes in the group's region".to_owned()))
+                }
             };
             match result {
                 Ok(None) => {}
                 Ok(Some(redelivered_count)) => {
                     outcome.restored_count += 1;
-                    let dead_letters = progress.orphaned_dead_letters();
-                    outcome.not_redrivable.extend((dead_letters > 0).then(|| (title.clone(), dead_letters)));
+                    let orphaned_dead_letter_count = progress.orphaned_dead_letters();
+                    outcome.orphaned_dead_letters.extend(
+                        (orphaned_dead_letter_count > 0)
+                            .then(|| (group_description.clone(), orphaned_dead_letter_count)),
+                    );
                     outcome
                         .redelivered_events
-                        .extend((redelivered_count > 0).then_some((title, redelivered_count)));
+                        .extend((redelivered_count > 0).then_some((group_description, redelivered_count)));
                 }
                 Err(error) => {
                     if matches!(
@@ -154,7 +163,7 @@ impl GroupRestore<'_> {
                         unavailable_regions.insert(region, error.to_string());
                     }
                     outcome.failure_messages.push(format!(
-                        "cannot restore {title}: {error}. Fix the cause, delete the group if it exists, \
+                        "cannot restore {group_description}: {error}. Fix the cause, delete the group if it exists, \
                          and run the same command again"
                     ));
                 }
@@ -172,9 +181,10 @@ impl GroupRestore<'_> {
         offsets: &RestoredOffsets,
     ) -> Result<Option<u64>, BackupError> {
         self.wait_until_mirrored(client, &offsets.stream_end.cursor).await?;
-        let (admin, stream, name, settings) = (client.admin(), self.name, &group.name, group.settings());
-        let exists = match admin.get_group(stream, name).await {
-            Ok(_) if self.if_exists == IfExists::Keep => return Ok(None),
+        let (admin, stream, name, settings) =
+            (client.admin(), self.stream_name, &group.name, group.settings());
+        let group_exists = match admin.get_group(stream, name).await {
+            Ok(_) if self.existing_group_policy == ExistingGroupPolicy::Keep => return Ok(None),
             Ok(_) => true,
             Err(SdkError::Refused(error)) if error.reason == Reason::GroupNotFound => false,
             Err(error) => return Err(error.into()),
@@ -182,31 +192,31 @@ impl GroupRestore<'_> {
         // Start from the end of the stream, because lanes without restored events are empty or were emptied before the
         // restore.
         let mut cursor = offsets.stream_end.cursor.clone();
-        for &partition in offsets.restored_counts.keys() {
+        for &partition in offsets.restored_event_counts.keys() {
             cursor.set(
                 offsets.stream_end.confirmed,
                 partition,
                 offsets.offset(partition, progress.position(partition)),
             );
         }
-        let start = || StartFrom::Cursor(cursor.clone());
-        if exists {
-            admin.reset_group(stream, name, start(), false).await?;
+        let start_position = || StartFrom::Cursor(cursor.clone());
+        if group_exists {
+            admin.reset_group(stream, name, start_position(), false).await?;
         }
-        if !exists || self.if_exists == IfExists::Overwrite {
+        if !group_exists || self.existing_group_policy == ExistingGroupPolicy::Overwrite {
             let scope = (settings.scope() == v1::GroupScope::Global).then_some(GroupScope::Global);
             if let Some(mut queue) = settings.queue.clone() {
                 if stream != self.entry.name {
                     // Do not share the dead-letter stream, because the original queue may still use it.
                     queue.dead_letters.clear();
                 }
-                admin.put_queue(stream, name, queue, start()).await?;
-            } else if !exists {
-                admin.create_group(stream, name, start(), scope).await?;
+                admin.put_queue(stream, name, queue, start_position()).await?;
+            } else if !group_exists {
+                admin.create_group(stream, name, start_position(), scope).await?;
             }
-            // Skip this call for a new consumer group, which has its scope already, because nodes of release 0.2.0
-            // lack it.
-            if let Some(scope) = scope.filter(|_| exists || settings.queue.is_some()) {
+            // A new consumer group was created with its scope, so skip `set_group_scope`, which nodes of release 0.2.0
+            // do not support.
+            if let Some(scope) = scope.filter(|_| group_exists || settings.queue.is_some()) {
                 admin.set_group_scope(stream, name, scope).await?;
             }
         }
@@ -215,7 +225,9 @@ impl GroupRestore<'_> {
             None => self.restore_positions(&admin, group, progress, offsets, &cursor).await?,
         };
         // Enable deletion protection last, so that a group whose restore has failed can be deleted.
-        if settings.deletion_protection && (!exists || self.if_exists == IfExists::Overwrite) {
+        if settings.deletion_protection
+            && (!group_exists || self.existing_group_policy == ExistingGroupPolicy::Overwrite)
+        {
             admin.set_group_deletion_protection(stream, name, true).await?;
         }
         Ok(Some(redelivered_count))
@@ -236,7 +248,7 @@ impl GroupRestore<'_> {
             committed_cursor.set(origin, partition, cursor.next(origin, partition));
         }
         if committed_cursor.lanes().next().is_some()
-            && !admin.set_positions(self.name, &group.name, &committed_cursor, Vec::new()).await?
+            && !admin.set_positions(self.stream_name, &group.name, &committed_cursor, Vec::new()).await?
         {
             return Err(BackupError::Input("the group has active members; stop them".to_owned()));
         }
@@ -255,19 +267,19 @@ impl GroupRestore<'_> {
             let [first, next] = [range.start, range.end].map(|number| offsets.offset(partition, number).0);
             done_ranges.push(v1::OffsetRange { lane: Some(offsets.lane(partition).into()), first, next });
         }
-        let mut jobs = progress.jobs.clone();
+        let mut jobs = progress.restored_jobs.clone();
         for job in &mut jobs {
             job.origin = Some(offsets.stream_end.confirmed.into());
             job.offset = offsets.offset(Partition(job.partition), job.offset).0;
         }
-        admin.restore_queue(self.name, queue, &done_ranges, &jobs).await
+        admin.restore_queue(self.stream_name, queue, &done_ranges, &jobs).await
     }
 
     /// Waits until a region stores the restored events, because a queue reads them to write its dead letters.
     async fn wait_until_mirrored(&self, client: &Client, end: &Cursor) -> Result<(), BackupError> {
         let (mut deadline, mut last_seen) = (Instant::now() + self.timeout, None);
         loop {
-            match client.latest(self.name).await.map_err(BackupError::from) {
+            match client.latest(self.stream_name).await.map_err(BackupError::from) {
                 Ok(latest) if latest.cursor.has_reached(end) => return Ok(()),
                 Ok(latest) if last_seen.as_ref() != Some(&latest) => {
                     (deadline, last_seen) = (Instant::now() + self.timeout, Some(latest));

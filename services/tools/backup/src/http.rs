@@ -23,17 +23,18 @@ use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
 /// Creates HTTP clients for the `object_store` crate.
 #[derive(Clone, Debug)]
-pub(crate) struct Connector {
+pub(crate) struct StoreHttpConnector {
     /// The TLS dialer, or the reason why the trusted CAs could not be read.
     tls_dialer: Result<HttpDialer, String>,
     /// The longest time for which no data may be transferred.
     idle_timeout: Duration,
 }
 
-impl Connector {
-    /// Trusts the CAs in `ca`, or else those of the system. Unless the store `needs_tls`, missing CAs only fail an `https://` request.
-    pub fn new(needs_tls: bool, ca: Option<PathBuf>, idle_timeout: Duration) -> Result<Self, String> {
-        let tls_dialer = match ClientTls::read(TlsFiles { ca, ..TlsFiles::default() }) {
+impl StoreHttpConnector {
+    /// Creates a connector that trusts the CAs in `ca_file`, or else the system's CAs. If `needs_tls` is false, a
+    /// failure to read the CAs is deferred until an `https://` request is made.
+    pub fn new(needs_tls: bool, ca_file: Option<PathBuf>, idle_timeout: Duration) -> Result<Self, String> {
+        let tls_dialer = match ClientTls::read(TlsFiles { ca: ca_file, ..TlsFiles::default() }) {
             Ok(tls_dialer) => Ok(HttpDialer::new(Some(tls_dialer.for_http1()), idle_timeout)),
             Err(error) if needs_tls => return Err(error.to_string()),
             Err(error) => Err(error.to_string()),
@@ -42,7 +43,7 @@ impl Connector {
     }
 }
 
-impl HttpConnector for Connector {
+impl HttpConnector for StoreHttpConnector {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = |dialer: HttpDialer| Client::builder(TokioExecutor::new()).build(dialer);
         let (plain_client, tls_client) =
@@ -77,21 +78,21 @@ impl HttpService for StoreHttpService {
                     return Err(HttpError::new(HttpErrorKind::Unknown, io::Error::other(reason.clone())));
                 }
             };
-            let last_activity = Arc::new(Mutex::new(Instant::now()));
-            let request = request.map(|body| RequestBody { body, last_activity: last_activity.clone() });
+            let last_activity_at = Arc::new(Mutex::new(Instant::now()));
+            let request = request.map(|body| RequestBody { body, last_activity: last_activity_at.clone() });
             let mut response = std::pin::pin!(client.request(request));
             let response = loop {
-                let deadline = *last_activity.lock() + self.idle_timeout;
+                let deadline = *last_activity_at.lock() + self.idle_timeout;
                 match timeout_at(deadline, &mut response).await {
                     Ok(response) => break response,
-                    Err(_) if *last_activity.lock() + self.idle_timeout > Instant::now() => {}
+                    Err(_) if *last_activity_at.lock() + self.idle_timeout > Instant::now() => {}
                     Err(_) => return Err(idle_timeout_error(self.idle_timeout)),
                 }
             };
             let response = response.map_err(|error| {
-                let kind =
+                let error_kind =
                     if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
-                HttpError::new(kind, error)
+                HttpError::new(error_kind, error)
             })?;
             let idle_timeout = self.idle_timeout;
             Ok(response.map(|body| {

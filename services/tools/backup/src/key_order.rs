@@ -49,11 +49,11 @@ impl<'a> KeyOrderedPublisher<'a> {
         if self.key_partitions.len() >= MAX_TRACKED_KEYS
             || self.key_partitions.get(&key).is_some_and(|last_partition| *last_partition != partition)
         {
-            self.flush_barrier().await?;
+            self.wait_for_all_acks().await?;
         }
         self.key_partitions.insert(key, partition);
         if let Some(instant) =
-            self.clocks.passes_barrier_at(partition).filter(|instant| *instant > Instant::now())
+            self.clocks.earliest_safe_send_time(partition).filter(|instant| *instant > Instant::now())
         {
             sleep_until(instant).await;
         }
@@ -61,12 +61,12 @@ impl<'a> KeyOrderedPublisher<'a> {
     }
 
     /// Records an event that another publisher sent after [`Self::wait_for_key_order`].
-    pub fn record(&mut self, ack: Ack) {
+    pub fn record_ack(&mut self, ack: Ack) {
         self.last_deliveries.insert(ack.lane.partition, Either::Right(ok(ack)));
     }
 
     /// Waits until all events are acknowledged.
-    async fn flush_barrier(&mut self) -> Result<(), PublishError> {
+    async fn wait_for_all_acks(&mut self) -> Result<(), PublishError> {
         self.publisher.flush().await?;
         for (partition, delivery) in std::mem::take(&mut self.last_deliveries) {
             let hlc = delivery.await?.hlc;
@@ -77,29 +77,30 @@ impl<'a> KeyOrderedPublisher<'a> {
     }
 }
 
-/// Lower bounds for the clocks of the partitions' leaders, from their acknowledgements.
+/// A lower bound for the clock of each partition's leader, derived from the timestamps in its acknowledgements.
 #[derive(Default)]
 struct PartitionClocks {
     /// A leader's time in milliseconds, and a local instant by which it had reached that time.
     readings: HashMap<Partition, (u64, Instant)>,
-    /// The newest time in any reading, and the instant of the last reading.
-    barrier: Option<(u64, Instant)>,
+    /// The highest leader time seen, in milliseconds, and the local instant of the most recent clock reading.
+    newest_reading: Option<(u64, Instant)>,
 }
 
 impl PartitionClocks {
     fn record_reading(&mut self, partition: Partition, hlc: Hlc, now: Instant) {
         let time_ms = hlc.time().0;
         self.readings.insert(partition, (time_ms, now));
-        self.barrier = Some((self.barrier.map_or(time_ms, |(newest_ms, _)| newest_ms.max(time_ms)), now));
+        self.newest_reading =
+            Some((self.newest_reading.map_or(time_ms, |(newest_ms, _)| newest_ms.max(time_ms)), now));
     }
 
     /// Returns the instant from which a partition's leader stamps events later than all acknowledged events.
-    fn passes_barrier_at(&self, partition: Partition) -> Option<Instant> {
-        let (newest_ms, observed_at) = self.barrier?;
+    fn earliest_safe_send_time(&self, partition: Partition) -> Option<Instant> {
+        let (newest_ms, observed_at) = self.newest_reading?;
         let skew_deadline = observed_at + MAX_CLOCK_SKEW;
-        let measured =
+        let estimate_catch_up_time =
             |(time_ms, instant): &(u64, Instant)| *instant + Duration::from_millis(newest_ms + 1 - time_ms);
-        Some(self.readings.get(&partition).map_or(skew_deadline, measured).min(skew_deadline))
+        Some(self.readings.get(&partition).map_or(skew_deadline, estimate_catch_up_time).min(skew_deadline))
     }
 }
 
@@ -110,13 +111,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partition_with_slow_clock_waits_to_pass_barrier() {
+    fn waits_for_slow_partition_clock_to_catch_up() {
         let (mut clocks, now) = (PartitionClocks::default(), Instant::now());
-        assert_eq!(clocks.passes_barrier_at(Partition(0)), None);
+        assert_eq!(clocks.earliest_safe_send_time(Partition(0)), None);
         for (partition, time_ms) in [(0, 5000), (1, 4960), (2, 100)] {
             clocks.record_reading(Partition(partition), Hlc::at(Timestamp(time_ms)), now);
         }
-        let wait = |partition| (clocks.passes_barrier_at(Partition(partition)).unwrap() - now).as_millis();
-        assert_eq!([0, 1, 2, 3].map(wait), [1, 41, 1000, 1000]);
+        let wait_ms_for =
+            |partition| (clocks.earliest_safe_send_time(Partition(partition)).unwrap() - now).as_millis();
+        assert_eq!([0, 1, 2, 3].map(wait_ms_for), [1, 41, 1000, 1000]);
     }
 }

@@ -45,12 +45,14 @@ pub use error::{BackupError, StoreErrorKind};
 pub use groups::RestoredGroups;
 pub use location::Location;
 pub use prune::{BackupInfo, KeepPolicy, PrunePlan, plan_prune, prune};
-pub use restore::{RestoreOptions, RestorePlan, RestoreSummary, StreamPlan, StreamState, plan, restore};
-pub use usage::{FrameVisitor, InvoiceNumbers, InvoicedThrough, read_usage};
+pub use restore::{
+    RestoreOptions, RestorePlan, RestoreSummary, StreamPlan, StreamState, plan_restore, restore,
+};
+pub use usage::{FrameVisitor, InvoiceNumbers, LastInvoicedMonth, read_usage};
 pub use verify::{Finding, VerifyReport, verify};
 
-/// Awaits a spawned task and propagates its panic. Callers spawn their requests so that these do not time out while the
-/// caller does other work for minutes.
+/// Awaits a spawned task and propagates its panic. Storage requests run as spawned tasks, so that they do not time out
+/// while the caller is busy for minutes.
 async fn join_task<T: Send + 'static>(task: tokio::task::JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

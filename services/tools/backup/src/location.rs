@@ -56,9 +56,9 @@ impl Location {
             return Ok(());
         }
         Self::reject_file(location_text)?;
-        let to_error =
+        let to_create_dir_error =
             |error| BackupError::Input(format!("cannot create directory {location_text}: {error}"));
-        std::fs::create_dir_all(location_text).map_err(to_error)
+        std::fs::create_dir_all(location_text).map_err(to_create_dir_error)
     }
 
     fn reject_file(location_text: &str) -> Result<(), BackupError> {
@@ -133,13 +133,13 @@ impl Location {
 
     /// Writes a content-addressed object, so writing it twice is harmless.
     pub(crate) async fn write(&self, name: &str, parts: Vec<Bytes>) -> Result<(), BackupError> {
-        let payload = PutPayload::from_iter(parts.into_iter().flat_map(chunks));
+        let payload = PutPayload::from_iter(parts.into_iter().flat_map(split_into_chunks));
         self.store.put(&self.path(name), payload).await.map(drop).map_err(self.store_error("write", name))
     }
 
     /// Creates an object. Returns `false` if it already exists with different content.
     pub(crate) async fn write_if_absent(&self, name: &str, bytes: Bytes) -> Result<bool, BackupError> {
-        let payload = PutPayload::from_iter(chunks(bytes.clone()));
+        let payload = PutPayload::from_iter(split_into_chunks(bytes.clone()));
         match self.store.put_opts(&self.path(name), payload, PutOptions::from(PutMode::Create)).await {
             Ok(_) => Ok(true),
             // Identical content counts as success, because an interrupted attempt of this call may have written the
@@ -165,17 +165,18 @@ impl Location {
     /// Lists the objects under a directory, with their relative names and sizes.
     pub(crate) async fn list(&self, dir: &str) -> Result<Vec<(String, u64)>, BackupError> {
         let dir_path = self.path(dir);
-        let to_entry = |meta: object_store::ObjectMeta| {
-            let segments: Vec<String> =
+        let to_name_and_size = |meta: object_store::ObjectMeta| {
+            let path_segments: Vec<String> =
                 meta.location.prefix_match(&dir_path)?.map(|part| part.as_ref().to_owned()).collect();
-            Some((segments.join("/"), meta.size))
+            Some((path_segments.join("/"), meta.size))
         };
-        let entries = self.store.list(Some(&dir_path)).try_filter_map(|meta| async { Ok(to_entry(meta)) });
+        let entries =
+            self.store.list(Some(&dir_path)).try_filter_map(|meta| async { Ok(to_name_and_size(meta)) });
         entries.try_collect().await.map_err(self.store_error("list", dir))
     }
 
     /// Returns the name of any entry in the location, or `None` if it is empty.
-    pub(crate) async fn first_entry(&self) -> Result<Option<String>, BackupError> {
+    pub(crate) async fn any_entry_name(&self) -> Result<Option<String>, BackupError> {
         let root = (!self.root.is_root()).then_some(&self.root);
         let listing = self.store.list_with_delimiter(root).await.map_err(self.store_error("list", "it"))?;
         let names = listing.objects.iter().map(|meta| &meta.location).chain(&listing.common_prefixes);
@@ -184,7 +185,7 @@ impl Location {
     }
 }
 
-fn chunks(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
+fn split_into_chunks(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || {
         (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(UPLOAD_CHUNK_BYTES)))
     })

@@ -60,27 +60,27 @@ impl Manifest {
 
     /// Returns messages on everything that the backup omits, and why.
     pub fn omissions(&self) -> Vec<String> {
-        self.inaccessible_parts().chain(self.gaps()).collect()
+        self.permission_omissions().chain(self.gap_messages()).collect()
     }
 
     /// Returns messages on the events that the backup's streams lack, and why.
-    pub fn gaps(&self) -> Vec<String> {
+    pub fn gap_messages(&self) -> Vec<String> {
         self.streams.iter().flat_map(|entry| entry.omissions(0, &self.regions)).collect()
     }
 
     /// Returns messages on what the backup omits because its credentials lacked permission.
-    pub fn inaccessible_parts(&self) -> impl Iterator<Item = String> {
+    pub fn permission_omissions(&self) -> impl Iterator<Item = String> {
         let access = match (&self.access, self.access_as_of) {
             (None, _) => Some(format!("service accounts and grants: {OWNER_ONLY_REASON}")),
-            (_, Some(backup)) => Some(format!(
-                "changes to service accounts and grants since backup {backup}: {OWNER_ONLY_REASON}"
+            (_, Some(last_read_backup_number)) => Some(format!(
+                "changes to service accounts and grants since backup {last_read_backup_number}: {OWNER_ONLY_REASON}"
             )),
             _ => None,
         };
         let streams = self.streams.iter().filter_map(|StreamEntry { tenant, name, as_of, .. }| {
-            let backup = (*as_of)?;
+            let last_read_backup_number = (*as_of)?;
             Some(format!(
-                "{tenant}/{name}: events since backup {backup}: the credentials used for the backup \
+                "{tenant}/{name}: events since backup {last_read_backup_number}: the credentials used for the backup \
                  could not access the stream"
             ))
         });
@@ -125,7 +125,7 @@ pub(crate) struct StreamEntry {
     pub packs: Vec<PackEntry>,
     /// The gaps recorded in the packs, in pack order.
     pub lacking: Vec<LaneGap>,
-    /// The ends of lanes that an open transaction kept from being read. The next backup continues there.
+    /// The lane ranges that were not read because an open transaction blocked them. The next backup reads them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deferred: Vec<LaneGap>,
     /// The number of the last backup that read the stream, if this backup's credentials could not see it.
@@ -264,7 +264,8 @@ struct ManifestFile<'a> {
     backup: &'a RawValue,
 }
 
-/// Lists system/usage apart from the other streams in the file, because releases before 0.3.0 would try to restore it.
+/// Stores the stream `system/usage` in its own manifest field, because releases before 0.3.0 would try to restore it if
+/// it were listed with the other streams.
 #[derive(Serialize, Deserialize)]
 struct UsageField {
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -284,27 +285,27 @@ impl Manifest {
         let mut manifest = self.clone();
         let usage = manifest.streams.extract_if(.., |entry| entry.is_usage()).next();
         let body = ManifestBody { manifest, usage: UsageField { usage } };
-        let text = serde_json::to_string(&body).expect("a manifest serialises to JSON");
-        let blake3 = blake3::hash(text.as_bytes()).to_hex().to_string();
-        let backup = RawValue::from_string(text).expect("the text is valid JSON");
+        let body_json = serde_json::to_string(&body).expect("a manifest serialises to JSON");
+        let blake3 = blake3::hash(body_json.as_bytes()).to_hex().to_string();
+        let backup = RawValue::from_string(body_json).expect("the text is valid JSON");
         let file = ManifestFile { format: FORMAT_VERSION, blake3, backup: &backup };
         serde_json::to_vec(&file).expect("a manifest serialises to JSON").into()
     }
 
     /// Parses a manifest file and verifies its checksum.
     pub fn read(bytes: &[u8]) -> Result<Self, ManifestError> {
-        let damaged_error = |error: serde_json::Error| ManifestError::Damaged(error.to_string());
+        let to_damaged_error = |error: serde_json::Error| ManifestError::Damaged(error.to_string());
         // Check the version first, because a newer format may share no other field.
-        let FormatHeader { format } = serde_json::from_slice(bytes).map_err(damaged_error)?;
+        let FormatHeader { format } = serde_json::from_slice(bytes).map_err(to_damaged_error)?;
         if format > FORMAT_VERSION {
             return Err(ManifestError::NewerFormat(format));
         }
-        let file: ManifestFile<'_> = serde_json::from_slice(bytes).map_err(damaged_error)?;
+        let file: ManifestFile<'_> = serde_json::from_slice(bytes).map_err(to_damaged_error)?;
         if format == 0 || blake3::hash(file.backup.get().as_bytes()).to_hex().as_str() != file.blake3 {
             return Err(ManifestError::Damaged("the file has changed since it was written".to_owned()));
         }
-        let mut manifest: Self = serde_json::from_str(file.backup.get()).map_err(damaged_error)?;
-        let UsageField { usage } = serde_json::from_str(file.backup.get()).map_err(damaged_error)?;
+        let mut manifest: Self = serde_json::from_str(file.backup.get()).map_err(to_damaged_error)?;
+        let UsageField { usage } = serde_json::from_str(file.backup.get()).map_err(to_damaged_error)?;
         manifest.streams.extend(usage);
         Ok(manifest)
     }

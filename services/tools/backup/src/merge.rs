@@ -41,7 +41,8 @@ impl<'a> MergedBatches<'a> {
         while self.lanes.needs_input() {
             let Some(pack) = self.packs.next().await else {
                 return Err(BackupError::Damaged(
-                    "the backup is damaged: the stream's backup files contain fewer events than expected".into(),
+                    "the backup is damaged: the stream's backup files contain fewer events than expected"
+                        .into(),
                 ));
             };
             for batch in pack?.map_err(BackupError::Damaged)?.batches() {
@@ -76,17 +77,17 @@ struct QueuedBatch {
 #[derive(Default)]
 struct LaneQueue {
     batches: VecDeque<QueuedBatch>,
-    /// The number of events that have not been pushed yet.
-    unread_events: u64,
+    /// The number of the lane's events that have not been read from the packs yet.
+    unread_event_count: u64,
 }
 
 /// A k-way merge whose inputs arrive interleaved.
 struct LaneQueues {
     lanes: HashMap<LaneKey, LaneQueue>,
     /// The first queued batch of each lane.
-    heads: BTreeSet<(Hlc, Origin, Partition, LaneKey)>,
+    queue_heads: BTreeSet<(Hlc, Origin, Partition, LaneKey)>,
     /// Lanes with unread events and an empty queue. The next batch in order may belong to one of them.
-    starved_lanes: BTreeSet<LaneKey>,
+    lanes_awaiting_input: BTreeSet<LaneKey>,
     free_memory_bytes: usize,
     spill_file: Option<File>,
 }
@@ -100,14 +101,22 @@ impl LaneQueues {
     fn new(events: impl Iterator<Item = (LaneKey, u64)>, free_memory_bytes: usize) -> Self {
         let lanes: HashMap<LaneKey, LaneQueue> = events
             .filter(|(_, events)| *events > 0)
-            .map(|(lane, unread_events)| (lane, LaneQueue { unread_events, ..LaneQueue::default() }))
+            .map(|(lane, unread_event_count)| {
+                (lane, LaneQueue { unread_event_count, ..LaneQueue::default() })
+            })
             .collect();
-        let starved_lanes = lanes.keys().copied().collect();
-        Self { lanes, heads: BTreeSet::new(), starved_lanes, free_memory_bytes, spill_file: None }
+        let lanes_awaiting_input = lanes.keys().copied().collect();
+        Self {
+            lanes,
+            queue_heads: BTreeSet::new(),
+            lanes_awaiting_input,
+            free_memory_bytes,
+            spill_file: None,
+        }
     }
 
     fn needs_input(&self) -> bool {
-        !self.starved_lanes.is_empty()
+        !self.lanes_awaiting_input.is_empty()
     }
 
     fn push(&mut self, mut batch: PackedBatch) -> io::Result<()> {
@@ -118,30 +127,31 @@ impl LaneQueues {
             None
         } else {
             let file = self.spill_file()?;
-            let position = file.seek(SeekFrom::End(0))?;
+            let spill_file_offset = file.seek(SeekFrom::End(0))?;
             file.write_all(&bytes)?;
-            Some((position, bytes.len()))
+            Some((spill_file_offset, bytes.len()))
         };
         let queue = self.lanes.entry(batch.lane).or_default();
         if queue.batches.is_empty() {
-            self.starved_lanes.remove(&batch.lane);
-            self.heads.insert(sort_key(&batch));
+            self.lanes_awaiting_input.remove(&batch.lane);
+            self.queue_heads.insert(sort_key(&batch));
         }
-        queue.unread_events = queue.unread_events.saturating_sub(batch.event_count.into());
+        queue.unread_event_count = queue.unread_event_count.saturating_sub(batch.event_count.into());
         queue.batches.push_back(QueuedBatch { batch, spill_location });
         Ok(())
     }
 
-    /// Takes the oldest queued batch. It is the oldest of all unless [`Self::needs_input`] is true.
+    /// Removes and returns the oldest queued batch. If [`Self::needs_input`] is true, an older batch may still be
+    /// unread.
     fn pop(&mut self) -> io::Result<Option<PackedBatch>> {
-        let Some((.., lane)) = self.heads.pop_first() else { return Ok(None) };
+        let Some((.., lane)) = self.queue_heads.pop_first() else { return Ok(None) };
         let queue = self.lanes.entry(lane).or_default();
         let QueuedBatch { mut batch, spill_location } =
             queue.batches.pop_front().expect("a head is a queued batch");
         if let Some(next) = queue.batches.front() {
-            self.heads.insert(sort_key(&next.batch));
-        } else if queue.unread_events > 0 {
-            self.starved_lanes.insert(lane);
+            self.queue_heads.insert(sort_key(&next.batch));
+        } else if queue.unread_event_count > 0 {
+            self.lanes_awaiting_input.insert(lane);
         }
         self.free_memory_bytes += batch.bytes.len();
         if let Some((position, length)) = spill_location {

@@ -13,7 +13,7 @@ use crate::{BackupError, StreamEventCount};
 /// How long to wait for another region's response.
 const REGION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of streams that are queried concurrently in a region.
-const CONCURRENT_REQUESTS: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// A region other than the one that the client is connected to.
 pub(crate) struct OtherRegion {
@@ -21,7 +21,7 @@ pub(crate) struct OtherRegion {
     nodes: Vec<NodeId>,
 }
 
-/// A stream whose earliest events were deleted in the region that was read.
+/// A stream whose earliest events have been deleted in the region that the client is connected to.
 #[derive(Clone)]
 pub(crate) struct TrimmedStream {
     /// A client for the stream's tenant.
@@ -31,7 +31,7 @@ pub(crate) struct TrimmedStream {
     /// The offset ranges that remain.
     pub retained_ranges: LaneRanges,
     /// The end of each lane in the region that was read.
-    pub end: Cursor,
+    pub end_cursor: Cursor,
 }
 
 impl OtherRegion {
@@ -44,7 +44,8 @@ impl OtherRegion {
         other_regions.map(region).collect()
     }
 
-    /// Returns the streams of which this region retains older events, or `None` if it could not be queried.
+    /// Counts, per stream, the older events that this region still retains. Returns `None` if the region could not be
+    /// queried.
     pub async fn count_older_events(
         &self,
         trimmed_streams: &[TrimmedStream],
@@ -54,9 +55,9 @@ impl OtherRegion {
         }
         let requests =
             trimmed_streams.iter().cloned().map(|stream| count_older_events(stream, self.nodes.clone()));
-        let counts: Vec<StreamEventCount> =
-            stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await.ok()?;
-        Some(counts.into_iter().filter(|count| count.events > 0).collect())
+        let older_event_counts: Vec<StreamEventCount> =
+            stream::iter(requests).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await.ok()?;
+        Some(older_event_counts.into_iter().filter(|count| count.events > 0).collect())
     }
 }
 
@@ -64,7 +65,7 @@ async fn count_older_events(
     stream: TrimmedStream,
     nodes: Vec<NodeId>,
 ) -> Result<StreamEventCount, BackupError> {
-    let TrimmedStream { client, tenant, name, retained_ranges, end } = stream;
+    let TrimmedStream { client, tenant, name, retained_ranges, end_cursor } = stream;
     let admin = client.admin().at(nodes);
     let Ok(response) = timeout(REGION_RESPONSE_TIMEOUT, admin.retention(&name, None)).await else {
         return Err(BackupError::Stalled(format!(
@@ -72,12 +73,12 @@ async fn count_older_events(
         )));
     };
     let events = match response.map_err(BackupError::from) {
-        Ok(response) if response.stream_id == end.stream.0 => {
-            retained_ranges.count_older_retained(&end, &response.lanes)
+        Ok(response) if response.stream_id == end_cursor.stream.0 => {
+            retained_ranges.count_older_retained(&end_cursor, &response.lanes)
         }
         Ok(_) => 0,
         // Give no warning if the stream is deleted or the client lacks permission.
-        Err(error) if error.is_not_found() || error.is_denied() => 0,
+        Err(error) if error.is_not_found() || error.is_permission_denied() => 0,
         Err(error) => return Err(error),
     };
     Ok(StreamEventCount { stream: format!("{tenant}/{name}"), events })

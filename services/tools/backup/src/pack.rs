@@ -49,9 +49,10 @@ impl LaneKey {
 pub(crate) struct LaneSegment {
     #[serde(flatten)]
     pub lane: LaneKey,
-    /// The offset at which the previous packs end.
+    /// The lane's end offset in the previous packs, at which this segment starts.
     pub from: Offset,
-    /// The offset at which this pack ends. If `events` is less than the range, the other offsets were unavailable.
+    /// The lane's end offset in this pack. If `events` is less than `next - from`, the remaining offsets were
+    /// unavailable.
     pub next: Offset,
     pub events: u64,
 }
@@ -157,8 +158,8 @@ impl PackBuilder {
         }
     }
 
-    /// Advances the lanes to a cursor up to which everything was delivered. This skips trailing transaction markers and
-    /// aborted events, so that they are not reported as a gap once they are trimmed.
+    /// Advances each lane to its offset in `cursor`, up to which all events were delivered. This skips trailing
+    /// transaction markers and aborted events, which would otherwise be reported as a gap once they are trimmed.
     pub fn advance_to(&mut self, cursor: &Cursor, positions: &LanePositions) {
         for (lane, next) in cursor.lanes() {
             let lane = LaneKey::from(lane);
@@ -188,11 +189,11 @@ impl PackBuilder {
 
     pub fn seal(self, stream: StreamId, previous_hash: Option<String>) -> SealedPack {
         let index = PackIndex { stream, after: previous_hash, lanes: self.segments, lacking: self.gaps };
-        let json = serde_json::to_vec(&index).expect("a pack index serialises to JSON");
-        let mut header = Vec::with_capacity(HEADER_BYTES + json.len());
+        let index_json = serde_json::to_vec(&index).expect("a pack index serialises to JSON");
+        let mut header = Vec::with_capacity(HEADER_BYTES + index_json.len());
         header.extend_from_slice(MAGIC);
-        header.extend_from_slice(&(json.len() as u32).to_le_bytes());
-        header.extend_from_slice(&json);
+        header.extend_from_slice(&(index_json.len() as u32).to_le_bytes());
+        header.extend_from_slice(&index_json);
         let blake3 = blake3::Hasher::new().update(&header).update(&self.batches).finalize();
         SealedPack { index, blake3, bytes: [header.into(), self.batches.into()] }
     }
@@ -223,16 +224,18 @@ impl PackedBatch {
 
 /// Returns the byte offset at which a pack's index ends, given the pack's first bytes.
 pub(crate) fn index_end_byte(prefix: &[u8]) -> Result<usize, String> {
-    let after_magic =
+    let bytes_after_magic =
         prefix.strip_prefix(MAGIC).ok_or("the file is not in a backup format that this release can read")?;
-    let length = after_magic.first_chunk().ok_or("the backup file is truncated")?;
-    Ok(HEADER_BYTES + u32::from_le_bytes(*length) as usize)
+    let index_length_bytes = bytes_after_magic.first_chunk().ok_or("the backup file is truncated")?;
+    Ok(HEADER_BYTES + u32::from_le_bytes(*index_length_bytes) as usize)
 }
 
 /// Parses a pack's index from the pack's first bytes.
 pub(crate) fn parse_index(prefix: &[u8]) -> Result<PackIndex, String> {
-    let json = prefix.get(HEADER_BYTES..index_end_byte(prefix)?).ok_or("the backup file is truncated")?;
-    serde_json::from_slice(json).map_err(|error| format!("cannot read the backup file's index: {error}"))
+    let index_json =
+        prefix.get(HEADER_BYTES..index_end_byte(prefix)?).ok_or("the backup file is truncated")?;
+    serde_json::from_slice(index_json)
+        .map_err(|error| format!("cannot read the backup file's index: {error}"))
 }
 
 impl Pack {
@@ -280,8 +283,9 @@ fn next_batch(
         return Err("the backup file is truncated".to_owned());
     }
     let bytes = batches.split_to(length);
-    let view = BatchView::new(&bytes).map_err(|error| error.to_string())?;
-    let (base_offset, event_count) = (view.base_offset(), u32::try_from(view.records_count()).unwrap_or(0));
+    let batch_view = BatchView::new(&bytes).map_err(|error| error.to_string())?;
+    let (base_offset, event_count) =
+        (batch_view.base_offset(), u32::try_from(batch_view.records_count()).unwrap_or(0));
     let (segment, next_offset) = lane_progress
         .get_mut(segment_index as usize)
         .ok_or("the backup file contains a batch that its index does not list")?;

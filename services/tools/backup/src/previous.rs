@@ -64,7 +64,7 @@ fn is_deleted(id: StreamId, lookup: Result<v1::Stream, BackupError>) -> Result<b
         // Ids increase, so a higher id means that a newer stream has taken the name.
         Ok(stream) => Ok(stream.id > id.0),
         Err(error) if error.is_not_found() => Ok(true),
-        Err(error) if error.is_denied() => Ok(false),
+        Err(error) if error.is_permission_denied() => Ok(false),
         Err(error) => Err(error),
     }
 }

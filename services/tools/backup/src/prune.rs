@@ -19,7 +19,7 @@ use crate::{BackupError, Location, StreamEventCount};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeepPolicy {
     /// Keep this many of the latest complete backups.
-    pub latest_count: Option<NonZeroUsize>,
+    pub latest_backup_count: Option<NonZeroUsize>,
     /// Keep backups at most this much older than the latest one. The current time is not used, so nothing expires while
     /// no new backups are made.
     pub max_age: Option<Duration>,
@@ -34,9 +34,9 @@ pub struct BackupInfo {
     /// The region from which the events were read.
     pub region: String,
     /// The number of streams in the backup.
-    pub streams: usize,
+    pub stream_count: usize,
     /// The number of events in the backup.
-    pub events: u64,
+    pub event_count: u64,
     /// Whether all the backup's files exist with the right sizes. Their content is not checked.
     pub is_complete: bool,
     /// Whether the policy keeps the backup.
@@ -70,7 +70,7 @@ impl PrunePlan {
 /// Counts the events that no kept backup has.
 #[derive(Default)]
 struct LossTracker {
-    /// The extents of each stream in kept backups. Extents contained in a newer backup's are not stored again.
+    /// The offset ranges of each stream in the kept backups. Ranges that a newer backup already covers are left out.
     retained_ranges: BTreeMap<StreamId, Vec<LaneRanges>>,
     lost_events: BTreeMap<StreamId, StreamEventCount>,
 }
@@ -79,25 +79,25 @@ impl LossTracker {
     fn add_retained(&mut self, entry: &StreamEntry) {
         let (extents, retained) =
             (LaneRanges::from_entry(entry), self.retained_ranges.entry(entry.id).or_default());
-        if retained.iter().all(|retained| extents.offsets_not_in(retained) > 0) {
+        if retained.iter().all(|retained| extents.count_offsets_not_in(retained) > 0) {
             retained.push(extents);
         }
     }
 
     fn add_removed(&mut self, entry: &StreamEntry) {
-        let extents = LaneRanges::from_entry(entry);
+        let removed_ranges = LaneRanges::from_entry(entry);
         let retained = self.retained_ranges.get(&entry.id).into_iter().flatten();
-        let events = match retained.map(|retained| extents.offsets_not_in(retained)).min() {
+        let events = match retained.map(|retained| removed_ranges.count_offsets_not_in(retained)).min() {
             Some(0) => return,
             Some(offsets) => offsets.min(entry.events()),
             // Report the stream even if it has no events, because its settings are lost.
             None => entry.events(),
         };
-        let lost = self
+        let stream_loss = self
             .lost_events
             .entry(entry.id)
             .or_insert_with(|| StreamEventCount { stream: entry.qualified_name(), events });
-        lost.events = lost.events.max(events);
+        stream_loss.events = stream_loss.events.max(events);
     }
 }
 
@@ -108,19 +108,20 @@ impl LossTracker {
 /// error if the latest backup is incomplete, because pruning could remove the last complete one.
 pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<PrunePlan, BackupError> {
     let archive = Archive::open(location).await?;
-    let numbers = archive.backup_numbers().await?;
+    let backup_numbers = archive.backup_numbers().await?;
     // List packs after manifests, so that every pack of a listed backup is seen.
     let stored_packs = archive.list_packs().await?;
     let mut backups = Vec::new();
-    let mut complete_count = 0;
-    let mut losses = LossTracker::default();
-    let mut manifests = std::pin::pin!(archive.manifests(numbers.into_iter().rev()));
-    // Match packs by hash and not by size, because one that is still being copied into the location is shorter.
+    let mut complete_backup_count = 0;
+    let mut loss_tracker = LossTracker::default();
+    let mut manifests = std::pin::pin!(archive.manifests(backup_numbers.into_iter().rev()));
+    // Match packs by hash and not by size, because a pack that is still being copied into the backup location is
+    // shorter than its recorded size.
     let mut needed_packs: BTreeSet<(StreamId, u64, String)> = BTreeSet::new();
     let mut latest_backup: Option<(u64, u64)> = None;
     while let Some(Manifest { number, region, begun_at_ms, streams, .. }) = manifests.try_next().await? {
         let (_, last_begun_at_ms) = *latest_backup.get_or_insert((number, begun_at_ms));
-        let is_kept = policy.should_keep(complete_count, last_begun_at_ms.saturating_sub(begun_at_ms));
+        let is_kept = policy.should_keep(complete_backup_count, last_begun_at_ms.saturating_sub(begun_at_ms));
         let mut is_complete = true;
         for entry in &streams {
             let missing_pack = archive.find_missing_pack(entry, &stored_packs);
@@ -132,19 +133,19 @@ pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<Prune
                     )));
                 }
                 (true, Some(_)) => {}
-                (true, None) => losses.add_retained(entry),
-                (false, _) => losses.add_removed(entry),
+                (true, None) => loss_tracker.add_retained(entry),
+                (false, _) => loss_tracker.add_removed(entry),
             }
             is_complete &= missing_pack.is_none();
         }
-        complete_count += usize::from(is_complete);
-        let events = streams.iter().map(StreamEntry::events).sum();
+        complete_backup_count += usize::from(is_complete);
+        let event_count = streams.iter().map(StreamEntry::events).sum();
         backups.push(BackupInfo {
             number,
             begun_at_ms,
             region,
-            streams: streams.len(),
-            events,
+            stream_count: streams.len(),
+            event_count,
             is_complete,
             is_kept,
         });
@@ -158,25 +159,26 @@ pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<Prune
     }
     backups.reverse();
     // Keep packs written for a backup that is newer than the latest complete one, because it may still be running.
-    let is_finished =
+    let is_from_finished_backup =
         |pack: &PackEntry| latest_backup.is_some_and(|(latest_backup, _)| pack.backup <= latest_backup);
     let packs_to_remove: Vec<_> = stored_packs
         .into_iter()
         .flat_map(|(stream, packs_to_remove)| packs_to_remove.into_iter().map(move |pack| (stream, pack)))
         .filter(|(stream, pack)| {
-            is_finished(pack) && !needed_packs.contains(&(*stream, pack.backup, pack.blake3.clone()))
+            is_from_finished_backup(pack)
+                && !needed_packs.contains(&(*stream, pack.backup, pack.blake3.clone()))
         })
         .collect();
     let freed_bytes = packs_to_remove.iter().map(|(_, pack)| pack.bytes).sum();
-    let lost_events = losses.lost_events.into_values().collect();
+    let lost_events = loss_tracker.lost_events.into_values().collect();
     Ok(PrunePlan { backups, freed_bytes, lost_events, archive, packs_to_remove })
 }
 
 impl KeepPolicy {
     /// Returns whether to keep a backup, given the number of newer complete backups and its age relative to the latest.
-    fn should_keep(self, newer_complete: usize, older_by_ms: u64) -> bool {
-        newer_complete == 0
-            || self.latest_count.is_some_and(|last| newer_complete < last.get())
+    fn should_keep(self, newer_complete_backups: usize, older_by_ms: u64) -> bool {
+        newer_complete_backups == 0
+            || self.latest_backup_count.is_some_and(|last| newer_complete_backups < last.get())
             || self.max_age.is_some_and(|within| u128::from(older_by_ms) <= within.as_millis())
     }
 }

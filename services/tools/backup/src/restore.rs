@@ -17,12 +17,12 @@ use meridian_types::{Cursor, Partition};
 use crate::archive::Archive;
 use crate::billing::{Terms, TermsBack};
 use crate::create::tenant_client;
-use crate::groups::{GroupRestore, IfExists, RestoredGroups};
+use crate::groups::{ExistingGroupPolicy, GroupRestore, RestoredGroups};
 use crate::key_order::KeyOrderedPublisher;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::merge::{MergedBatches, decode_records};
 use crate::size_limit::SizeLimitOverride;
-use crate::usage::{InvoiceHistory, InvoiceNumbers, InvoicedThrough};
+use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
 use crate::{BackupError, Finding, Location, Progress, ProgressCallback};
 
 /// Selects what to restore.
@@ -47,15 +47,15 @@ pub struct RestorePlan {
     /// The backup's number.
     pub backup_number: u64,
     /// The id of the backed-up cluster.
-    pub cluster: String,
+    pub cluster_uuid: String,
     /// The number of service accounts to restore.
-    pub service_accounts: usize,
+    pub service_account_count: usize,
     /// The number of grants to restore.
-    pub grants: usize,
+    pub grant_count: usize,
     /// The numbers of organisations, quotas, budgets and rate cards to restore.
     pub billing_counts: TermsBack,
     /// The number of consumer groups and work queues in the selected streams.
-    pub groups: usize,
+    pub group_count: usize,
     /// Messages on the events of the selected streams that the backup lacks, and why.
     pub gap_messages: Vec<String>,
     /// The regions that the groups belong to.
@@ -66,7 +66,7 @@ pub struct RestorePlan {
     /// The manifest, filtered to the selected entries.
     manifest: Manifest,
     /// The stream system/usage, if invoice numbers are to continue in another cluster.
-    usage: Option<StreamEntry>,
+    usage_stream: Option<StreamEntry>,
 }
 
 /// The changes that a restore would make to one stream.
@@ -76,7 +76,7 @@ pub struct StreamPlan {
     /// The stream's name after the restore.
     pub name: String,
     /// The number of events in the backup.
-    pub events: u64,
+    pub event_count: u64,
     /// The stream's settings in the backup. Retention settings are not restored.
     pub settings: v1::StreamSettings,
     /// The stream's current state in the cluster.
@@ -84,7 +84,8 @@ pub struct StreamPlan {
     /// The stream's settings in the cluster, if it exists.
     pub existing_settings: Option<v1::StreamSettings>,
     existing_events: ExistingEvents,
-    /// The end of the restored events in a dead-letter stream that has received more dead letters since.
+    /// The cursor after the restored events. Set only for a dead-letter stream that has received more dead letters
+    /// since it was restored.
     restored_end: Option<Cursor>,
 }
 
@@ -92,7 +93,7 @@ pub struct StreamPlan {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct ExistingEvents {
     /// The number of events in each partition.
-    events: EventCounts,
+    counts_by_partition: EventCounts,
     /// The number of earlier events that were deleted.
     deleted_events: u64,
 }
@@ -106,7 +107,7 @@ pub enum StreamState {
     New,
     /// The stream exists and has no events.
     Empty,
-    /// The stream has this many events, which are a prefix of the backup.
+    /// The stream already has the first events of the backup. The value is their count.
     Partial(u64),
     /// The stream has all events of the backup.
     Complete,
@@ -121,7 +122,7 @@ impl StreamState {
     /// a trim deleted events and the stream was not selected by name. `missing_pack` describes a missing file.
     fn with_blockers(self, is_emptied: bool, missing_pack: Option<String>) -> Self {
         match (self, missing_pack) {
-            // The deletion was probably intended, and the stream's readers do not expect old events.
+            // The user probably meant to delete the events, and the stream's readers do not expect them to reappear.
             (Self::New | Self::Empty | Self::Partial(_), _) if is_emptied => Self::Conflict(
                 "retention or a trim deleted this stream's events from the cluster; to restore the \
                  events anyway, select the stream with --stream NAME"
@@ -137,9 +138,9 @@ impl StreamState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoreSummary {
     /// The number of restored streams, including those that were already complete.
-    pub streams: usize,
+    pub stream_count: usize,
     /// The number of events that this run published.
-    pub events: u64,
+    pub published_event_count: u64,
     /// The streams that were left unchanged because of a conflict.
     pub skipped_streams: Vec<Finding>,
     /// The streams that were not fully restored because the backup is damaged.
@@ -153,7 +154,7 @@ pub struct RestoreSummary {
     /// The invoice numbers after which the cluster now continues, if the restore set them.
     pub invoice_numbers: Option<InvoiceNumbers>,
     /// The last month that the backed-up cluster invoiced, by organisation.
-    pub invoiced_through: BTreeMap<String, InvoicedThrough>,
+    pub invoiced_through: BTreeMap<String, LastInvoicedMonth>,
 }
 
 /// A failure that stops the restore of one stream, but not of the others.
@@ -166,7 +167,7 @@ enum StreamFailure {
 ///
 /// # Errors
 /// [`BackupError`]
-pub async fn plan(
+pub async fn plan_restore(
     location: &Location,
     client: &Client,
     options: &RestoreOptions,
@@ -180,17 +181,17 @@ pub async fn plan(
     let is_other_cluster = client.admin().topology().await?.cluster_uuid != manifest.cluster;
     // Treat an empty stream as absent, unless the user chose the backup explicitly.
     let has_stream = |manifest: &Manifest, name: &str| {
-        let is_wanted =
+        let is_restore_candidate =
             |entry: &StreamEntry| options.backup_number.is_some() || !events_by_partition(entry).is_empty();
-        manifest.streams.iter().any(|entry| entry.name == name && is_wanted(entry))
+        manifest.streams.iter().any(|entry| entry.name == name && is_restore_candidate(entry))
     };
     if let Some(name) = options.stream.as_ref().filter(|name| !has_stream(&manifest, name)) {
         // The stream was probably deleted before this backup, and perhaps recreated. Look for an earlier backup that
         // has it.
         let missing_description = if manifest.has_stream(name) { "no events of stream" } else { "no stream" };
-        let numbers =
+        let earlier_backup_numbers =
             archive.backup_numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
-        let mut earlier_manifest = std::pin::pin!(archive.manifests(numbers));
+        let mut earlier_manifest = std::pin::pin!(archive.manifests(earlier_backup_numbers));
         while let Some(earlier_manifest) = earlier_manifest.next().await {
             if let Some(Manifest { number, .. }) =
                 earlier_manifest.ok().filter(|earlier_manifest| has_stream(earlier_manifest, name))
@@ -205,7 +206,7 @@ pub async fn plan(
         }
     }
     filter_manifest(&mut manifest, options, location.name())?;
-    let packs = archive.list_packs().await?;
+    let stored_packs = archive.list_packs().await?;
     let mut streams = Vec::with_capacity(manifest.streams.len());
     let mut progress = Progress { total_streams: manifest.streams.len(), ..Progress::default() };
     let mut dead_letter_streams = BTreeSet::new();
@@ -229,16 +230,16 @@ pub async fn plan(
             (state, restored_end) = (StreamState::Complete, Some(end));
         }
         let is_emptied = existing_events.deleted_events > 0 && options.stream.is_none();
-        let state = state.with_blockers(is_emptied, archive.find_missing_pack(entry, &packs));
+        let state = state.with_blockers(is_emptied, archive.find_missing_pack(entry, &stored_packs));
         progress.completed_streams += 1;
         let settings = entry.settings().map_err(|reason| {
             BackupError::Damaged(format!("cannot read the settings of {}: {reason}", entry.name))
         })?;
-        let (tenant, events) = (entry.tenant.clone(), entry.events());
+        let (tenant, event_count) = (entry.tenant.clone(), entry.events());
         streams.push(StreamPlan {
             tenant,
             name,
-            events,
+            event_count,
             settings,
             state,
             existing_settings,
@@ -253,14 +254,14 @@ pub async fn plan(
     let groups = || manifest.streams.iter().flat_map(|entry| &entry.groups);
     Ok(RestorePlan {
         streams,
-        groups: groups().count(),
-        gap_messages: manifest.gaps(),
+        group_count: groups().count(),
+        gap_messages: manifest.gap_messages(),
         group_regions: groups().map(|group| group.region.clone()).collect(),
-        usage: usage.filter(|_| is_full_restore && is_other_cluster),
+        usage_stream: usage.filter(|_| is_full_restore && is_other_cluster),
         backup_number: manifest.number,
-        cluster: manifest.cluster.clone(),
-        service_accounts: access.map_or(0, |access| access.service_accounts.len()),
-        grants: access.map_or(0, |access| access.grants.len()),
+        cluster_uuid: manifest.cluster.clone(),
+        service_account_count: access.map_or(0, |access| access.service_accounts.len()),
+        grant_count: access.map_or(0, |access| access.grants.len()),
         billing_counts: manifest.terms.as_ref().map(Terms::count).unwrap_or_default(),
         skips_conflicts: options.is_missing_only,
         archive,
@@ -278,12 +279,12 @@ fn filter_manifest(
     let matches_stream = |entry: &StreamEntry| {
         matches_tenant(&entry.tenant) && options.stream.as_ref().is_none_or(|name| *name == entry.name)
     };
-    let reject = |message| Err(BackupError::Input(message));
-    let number = manifest.number;
+    let input_error = |message| Err(BackupError::Input(message));
+    let backup_number = manifest.number;
     if let Some(tenant) = options.tenant.as_ref().filter(|tenant| !manifest.tenants.contains(tenant)) {
         let tenant_list = manifest.tenants.join(", ");
-        return reject(format!(
-            "backup {number} in {location} has no tenant {tenant}; available tenants: {tenant_list}"
+        return input_error(format!(
+            "backup {backup_number} in {location} has no tenant {tenant}; available tenants: {tenant_list}"
         ));
     }
     manifest.tenants.retain(|tenant| matches_tenant(tenant));
@@ -296,17 +297,17 @@ fn filter_manifest(
             .map(|entry| entry.tenant.as_str())
             .collect();
         match &tenants[..] {
-            [] => return reject(format!("backup {number} in {location} has no stream {name}")),
+            [] => return input_error(format!("backup {backup_number} in {location} has no stream {name}")),
             [_] => {}
             matching_tenants => {
                 let matching_tenants = matching_tenants.join(", ");
-                return reject(format!(
+                return input_error(format!(
                     "stream {name} exists in several tenants: add --tenant with one of {matching_tenants}"
                 ));
             }
         }
     } else if options.new_stream_name.is_some() {
-        return reject("only a single stream can be renamed: select it with --stream".to_owned());
+        return input_error("only a single stream can be renamed: select it with --stream".to_owned());
     }
     manifest.streams.retain(matches_stream);
     if options.stream.is_some() || options.is_missing_only {
@@ -351,9 +352,9 @@ fn events_by_partition(entry: &StreamEntry) -> EventCounts {
 
 /// Returns the conflict message for a stream with events from other regions. `has_local` means that it also has events
 /// from this region.
-fn foreign_events_message(has_local: bool, other_regions: &BTreeSet<&str>) -> String {
+fn foreign_events_message(has_local_events: bool, other_regions: &BTreeSet<&str>) -> String {
     let mut other_regions = other_regions.iter();
-    match (has_local, other_regions.next(), other_regions.next()) {
+    match (has_local_events, other_regions.next(), other_regions.next()) {
         (false, Some(region), None) => format!(
             "the stream is not empty: it has events that were published in region {region}. If a restore \
              was interrupted in that region, resume it with --region {region}"
@@ -402,24 +403,27 @@ pub async fn restore(
         admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
     let billing_tenants: BTreeSet<&String> = plan.manifest.terms.iter().flat_map(Terms::tenants).collect();
     for tenant in &plan.manifest.tenants {
-        let is_needed = plan.manifest.access.is_some()
+        let is_tenant_needed = plan.manifest.access.is_some()
             || billing_tenants.contains(tenant)
             || plan.manifest.share_groups.contains_key(tenant)
             || plan.streams.iter().any(|stream| stream.tenant == *tenant);
-        if is_needed && !existing_tenants.contains(tenant) {
+        if is_tenant_needed && !existing_tenants.contains(tenant) {
             admin.create_tenant(tenant).await?;
         }
     }
     if let Some(access) = &plan.manifest.access {
-        for (name, description) in &access.service_accounts {
-            admin.create_service_account(name, description).await?;
+        for (stream_name, description) in &access.service_accounts {
+            admin.create_service_account(stream_name, description).await?;
         }
         // Keep existing home tenants, because changing one would move running clients to another tenant.
         let home_tenants =
             if access.home_tenants.is_empty() { vec![] } else { admin.list_home_tenants().await? };
-        let has_home = |name: &str| home_tenants.iter().any(|home| home.principal == name);
+        let has_home_tenant =
+            |stream_name: &str| home_tenants.iter().any(|home| home.principal == stream_name);
         // Set home tenants before grants, whose order would otherwise choose an automatic home tenant.
-        for (principal, home) in access.home_tenants.iter().filter(|(name, _)| !has_home(name)) {
+        for (principal, home) in
+            access.home_tenants.iter().filter(|(stream_name, _)| !has_home_tenant(stream_name))
+        {
             let (principal, tenant) = (principal.clone(), home.tenant.clone());
             admin.set_home_tenant(v1::HomeTenant { principal, tenant, automatic: home.automatic }).await?;
         }
@@ -431,22 +435,22 @@ pub async fn restore(
     }
     let (mut summary, mut streams_with_groups) = (RestoreSummary::default(), Vec::new());
     for (stream, entry) in plan.streams.iter().zip(&plan.manifest.streams) {
-        let finding = |reason: &String| Finding {
+        let new_finding = |reason: &String| Finding {
             stream: format!("{}/{}", stream.tenant, stream.name),
             message: reason.clone(),
         };
-        let streams_before = summary.streams;
+        let stream_count_before = summary.stream_count;
         match &stream.state {
-            StreamState::Conflict(reason) => summary.skipped_streams.push(finding(reason)),
-            StreamState::Damaged(reason) => summary.damaged_streams.push(finding(reason)),
-            StreamState::Complete => summary.streams += 1,
+            StreamState::Conflict(reason) => summary.skipped_streams.push(new_finding(reason)),
+            StreamState::Damaged(reason) => summary.damaged_streams.push(new_finding(reason)),
+            StreamState::Complete => summary.stream_count += 1,
             StreamState::New | StreamState::Empty | StreamState::Partial(_) => {
                 let client = tenant_client(client, &stream.tenant, idle_timeout)?;
                 let total_streams = plan.streams.len();
                 let mut progress = Progress {
-                    completed_streams: summary.streams,
+                    completed_streams: summary.stream_count,
                     total_streams,
-                    events: summary.events,
+                    events: summary.published_event_count,
                     bytes: 0,
                 };
                 let target = RestoreTarget {
@@ -458,23 +462,30 @@ pub async fn restore(
                 };
                 let mut size_limit =
                     SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
-                let failure =
-                    Box::pin(publish_missing(&target, stream, &mut size_limit, &mut progress, on_progress))
-                        .await;
-                // Reset the limit even after a failure, or the next run would take the raised limit for the original
-                // one.
+                let failure = Box::pin(publish_missing_events(
+                    &target,
+                    stream,
+                    &mut size_limit,
+                    &mut progress,
+                    on_progress,
+                ))
+                .await;
+                // Reset the event size limit even after a failure. Otherwise the next run would mistake the raised
+                // limit for the original one.
                 Box::pin(size_limit.reset()).await?;
-                summary.events = progress.events;
+                summary.published_event_count = progress.events;
                 match failure? {
-                    Some(StreamFailure::Damaged(reason)) => summary.damaged_streams.push(finding(&reason)),
-                    Some(StreamFailure::TooLarge(reason)) => {
-                        summary.oversized_event_streams.push(finding(&reason))
+                    Some(StreamFailure::Damaged(reason)) => {
+                        summary.damaged_streams.push(new_finding(&reason))
                     }
-                    None => summary.streams += 1,
+                    Some(StreamFailure::TooLarge(reason)) => {
+                        summary.oversized_event_streams.push(new_finding(&reason))
+                    }
+                    None => summary.stream_count += 1,
                 }
             }
         }
-        if summary.streams > streams_before && !entry.groups.is_empty() {
+        if summary.stream_count > stream_count_before && !entry.groups.is_empty() {
             let mut end = tenant_client(client, &stream.tenant, idle_timeout)?.latest(&stream.name).await?;
             if let Some(cursor) = &stream.restored_end {
                 end.cursor = cursor.clone();
@@ -484,30 +495,33 @@ pub async fn restore(
     }
     // Restore groups after all streams, because a queue writes to its dead-letter stream.
     for (stream, entry, end) in streams_with_groups {
-        let for_tenant = |client| tenant_client(client, &stream.tenant, idle_timeout);
-        let mut clients = BTreeMap::from([(plan.manifest.region.clone(), for_tenant(client)?)]);
+        let to_tenant_client = |client| tenant_client(client, &stream.tenant, idle_timeout);
+        let mut clients = BTreeMap::from([(plan.manifest.region.clone(), to_tenant_client(client)?)]);
         for (region, client) in regions {
-            clients.insert(region.clone(), for_tenant(client)?);
+            clients.insert(region.clone(), to_tenant_client(client)?);
         }
-        let if_exists = match stream.state {
-            StreamState::New => IfExists::Overwrite,
-            StreamState::Empty | StreamState::Partial(_) if stream.events > 0 => IfExists::SetPosition,
-            _ => IfExists::Keep,
+        let existing_group_policy = match stream.state {
+            StreamState::New => ExistingGroupPolicy::Overwrite,
+            StreamState::Empty | StreamState::Partial(_) if stream.event_count > 0 => {
+                ExistingGroupPolicy::SetPosition
+            }
+            _ => ExistingGroupPolicy::Keep,
         };
-        let (archive, name, client) = (&plan.archive, stream.name.as_str(), &for_tenant(client)?);
+        let (archive, stream_name, client) =
+            (&plan.archive, stream.name.as_str(), &to_tenant_client(client)?);
         let groups = GroupRestore {
             archive,
             entry,
-            name,
+            stream_name,
             client,
             region_clients: &clients,
-            if_exists,
+            existing_group_policy,
             timeout: idle_timeout,
         };
         Box::pin(groups.run(end, &mut summary.groups)).await?;
     }
-    // Restore billing last, so that no quota throttles the events, and a cluster that is not metering yet does not
-    // bill them again.
+    // Restore billing last, so that no quota throttles the restore. In a cluster that is not metering yet, this also
+    // avoids billing the restored events a second time.
     if let Some(terms) = &plan.manifest.terms {
         summary.rejection_messages = Box::pin(terms.put(&admin)).await?;
     }
@@ -515,23 +529,23 @@ pub async fn restore(
         let admin = tenant_client(client, tenant, idle_timeout)?.admin();
         summary
             .rejection_messages
-            .extend(Box::pin(crate::share_groups::restore_missing(&admin, groups)).await?);
+            .extend(Box::pin(crate::share_groups::restore_missing_settings(&admin, groups)).await?);
     }
-    if let Some(usage) = &plan.usage {
-        let mut history = InvoiceHistory::default();
-        match Box::pin(history.restore(&plan.archive, usage, &admin)).await {
+    if let Some(usage) = &plan.usage_stream {
+        let mut invoice_history = InvoiceHistory::default();
+        match Box::pin(invoice_history.restore(&plan.archive, usage, &admin)).await {
             Ok(numbers) => summary.invoice_numbers = numbers,
             Err(error) => {
                 summary.rejection_messages.push(format!("cannot restore the billing state: {error}"))
             }
         }
-        summary.invoiced_through = history.last_invoiced_months;
+        summary.invoiced_through = invoice_history.last_invoiced_months;
     }
     Ok(summary)
 }
 
 /// Publishes the events that a stream does not have yet. Returns the failure if not all could be restored.
-async fn publish_missing(
+async fn publish_missing_events(
     target: &RestoreTarget<'_>,
     stream: &StreamPlan,
     size_limit: &mut SizeLimitOverride<'_>,
@@ -559,17 +573,17 @@ async fn publish_missing(
     }
     let options = PublisherOptions { progress_timeout: idle_timeout, ..PublisherOptions::default() };
     let publisher = client.publisher(&stream.name, options).await?;
-    let mut target = stream.existing_events.events.clone();
+    let mut target = stream.existing_events.counts_by_partition.clone();
     let mut restored_count: u64 = target.values().sum();
-    let partial_message = |reason: &str, restored_count: u64| {
-        format!("{reason}; only the first {restored_count} of {} events were restored", stream.events)
+    let format_partial_restore = |reason: &str, restored_count: u64| {
+        format!("{reason}; only the first {restored_count} of {} events were restored", stream.event_count)
     };
     let max_event_bytes = publisher.event_bytes();
     let mut ordered_publisher = KeyOrderedPublisher::new(&publisher);
-    let damage = loop {
-        let decoded = next_batch
+    let damage_reason = loop {
+        let decoded_batch = next_batch
             .and_then(|batch| batch.map(|batch| Ok((batch.lane, decode_records(batch)?))).transpose());
-        let (partition, events) = match decoded {
+        let (partition, events) = match decoded_batch {
             Ok(Some((lane, records))) => (lane.partition, records.map(|record| record.event)),
             Ok(None) => break None,
             Err(BackupError::Damaged(reason)) => break Some(reason),
@@ -580,20 +594,23 @@ async fn publish_missing(
                 *remaining -= 1;
                 continue;
             }
-            let bytes = event.bytes();
-            progress.bytes += bytes as u64;
+            let event_bytes = event.bytes();
+            progress.bytes += event_bytes as u64;
             let BatchEvent { key, value, headers, timestamp } = event;
             let (timestamp, partition) = (Some(timestamp), Some(partition));
             let event = Event { key, value, headers, timestamp, partition };
-            if bytes <= max_event_bytes {
+            if event_bytes <= max_event_bytes {
                 ordered_publisher.send(event).await?;
             } else {
                 publisher.flush().await?;
                 ordered_publisher.wait_for_key_order(&event).await?;
                 match Box::pin(size_limit.publish(&event)).await? {
-                    Ok(ack) => ordered_publisher.record(ack),
+                    Ok(ack) => ordered_publisher.record_ack(ack),
                     Err(reason) => {
-                        return Ok(Some(StreamFailure::TooLarge(partial_message(&reason, restored_count))));
+                        return Ok(Some(StreamFailure::TooLarge(format_partial_restore(
+                            &reason,
+                            restored_count,
+                        ))));
                     }
                 }
             }
@@ -606,21 +623,21 @@ async fn publish_missing(
         next_batch = batches.next().await;
     };
     publisher.flush().await?;
-    if let Some(reason) = damage {
-        return Ok(Some(StreamFailure::Damaged(partial_message(&reason, restored_count))));
+    if let Some(reason) = damage_reason {
+        return Ok(Some(StreamFailure::Damaged(format_partial_restore(&reason, restored_count))));
     }
-    let ends = client.latest(&stream.name).await?.cursor;
-    let stored_events = ends
+    let end_cursor = client.latest(&stream.name).await?.cursor;
+    let stored_events = end_cursor
         .lanes()
         .map(|(_, next_batch)| next_batch.0)
         .sum::<u64>()
         .saturating_sub(stream.existing_events.deleted_events);
-    if stored_events != stream.events {
+    if stored_events != stream.event_count {
         return Err(BackupError::Input(format!(
             "another client published to {}/{} during the restore: the stream has {stored_events} events, but the \
              backup has {}. Stop all publishers, then restore the stream under another name with \
              --stream and --as",
-            stream.tenant, stream.name, stream.events
+            stream.tenant, stream.name, stream.event_count
         )));
     }
     Ok(None)

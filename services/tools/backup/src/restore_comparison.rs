@@ -16,16 +16,16 @@ use crate::pack::LaneKey;
 use crate::{BackupError, Progress, ProgressCallback};
 
 /// A target stream's state, settings and existing events.
-type Inspection = (StreamState, Option<v1::StreamSettings>, ExistingEvents);
+type TargetInspection = (StreamState, Option<v1::StreamSettings>, ExistingEvents);
 
 impl RestoreTarget<'_> {
     pub(super) async fn inspect(
         &self,
         progress: &mut Progress,
         on_progress: ProgressCallback<'_>,
-    ) -> Result<Inspection, BackupError> {
-        let row = match self.client.admin().get_stream(self.name).await {
-            Ok(row) => row,
+    ) -> Result<TargetInspection, BackupError> {
+        let stream_info = match self.client.admin().get_stream(self.name).await {
+            Ok(stream_info) => stream_info,
             Err(error) => {
                 let error = BackupError::from(error);
                 return if error.is_not_found() {
@@ -35,9 +35,9 @@ impl RestoreTarget<'_> {
                 };
             }
         };
-        let settings = row.settings.unwrap_or_default();
+        let settings = stream_info.settings.unwrap_or_default();
         let (cluster_partitions, backup_partitions) = (settings.partitions, self.entry.partitions);
-        let (state, existing) = match cluster_partitions == backup_partitions {
+        let (state, event_counts) = match cluster_partitions == backup_partitions {
             true => self.compare(progress, on_progress).await?,
             false => {
                 let reason = format!(
@@ -46,7 +46,7 @@ impl RestoreTarget<'_> {
                 (StreamState::Conflict(reason), ExistingEvents::default())
             }
         };
-        Ok((state, Some(settings), existing))
+        Ok((state, Some(settings), event_counts))
     }
 
     /// Compares the stream's retained events with the backup. Deleted events are ignored, because retention or a trim
@@ -56,35 +56,39 @@ impl RestoreTarget<'_> {
         progress: &mut Progress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<(StreamState, ExistingEvents), BackupError> {
-        let conflict = |reason: String| Ok((StreamState::Conflict(reason), ExistingEvents::default()));
-        let latest = self.client.latest(self.name).await?;
-        if latest.cursor.lanes().all(|(_, next)| next == Offset::ZERO) {
+        let conflict_result = |reason: String| Ok((StreamState::Conflict(reason), ExistingEvents::default()));
+        let stream_end = self.client.latest(self.name).await?;
+        if stream_end.cursor.lanes().all(|(_, next)| next == Offset::ZERO) {
             return Ok((StreamState::Empty, ExistingEvents::default()));
         }
         // Use the retention state, because events that are about to be deleted may still be on disk.
-        let retained = self.client.admin().retention(self.name, None).await?.lanes;
-        let retained = retained
+        let lane_retention = self.client.admin().retention(self.name, None).await?.lanes;
+        let lane_retention = lane_retention
             .into_iter()
             .filter_map(|retention| Some((Lane::try_from(retention.lane.as_ref()?).ok()?, retention)));
-        let retained: HashMap<Lane, v1::KeptLane> = retained.collect();
-        let start = |lane: &Lane| Offset(retained.get(lane).map_or(0, |retention| retention.kept_from));
-        let lanes: Vec<(Lane, Offset, Offset)> =
-            latest.cursor.lanes().map(|(lane, next)| (lane, start(&lane).min(next), next)).collect();
-        let is_remote = |lane: Lane| lane.origin != latest.confirmed;
+        let lane_retention: HashMap<Lane, v1::KeptLane> = lane_retention.collect();
+        let first_retained_offset =
+            |lane: &Lane| Offset(lane_retention.get(lane).map_or(0, |retention| retention.kept_from));
+        let lanes: Vec<(Lane, Offset, Offset)> = stream_end
+            .cursor
+            .lanes()
+            .map(|(lane, next)| (lane, first_retained_offset(&lane).min(next), next))
+            .collect();
+        let is_remote = |lane: Lane| lane.origin != stream_end.confirmed;
         if lanes.iter().any(|(lane, first, next)| first < next && is_remote(*lane)) {
-            let has_local = lanes.iter().any(|(lane, first, next)| first < next && !is_remote(*lane));
-            let other_regions = retained.iter().filter(|(lane, retention)| {
-                retention.kept_from < retention.next && lane.origin.region != latest.confirmed.region
+            let has_local_events = lanes.iter().any(|(lane, first, next)| first < next && !is_remote(*lane));
+            let other_regions = lane_retention.iter().filter(|(lane, retention)| {
+                retention.kept_from < retention.next && lane.origin.region != stream_end.confirmed.region
             });
             let other_regions: BTreeSet<&str> =
                 other_regions.map(|(_, retention)| retention.origin_region.as_str()).collect();
-            return conflict(foreign_events_message(has_local, &other_regions));
+            return conflict_result(foreign_events_message(has_local_events, &other_regions));
         }
         let deleted_events: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
         if deleted_events > 0
-            && let Some(reason) = self.check_other_regions(&latest.cursor, &lanes).await?
+            && let Some(reason) = self.check_other_regions(&stream_end.cursor, &lanes).await?
         {
-            return conflict(reason);
+            return conflict_result(reason);
         }
         let existing_counts = lanes.iter().filter(|(_, first, next)| first < next);
         let existing_counts: EventCounts =
@@ -92,27 +96,27 @@ impl RestoreTarget<'_> {
         let backup_counts = events_by_partition(self.entry);
         if existing_counts.is_empty() {
             let state = if backup_counts.is_empty() { StreamState::Complete } else { StreamState::Empty };
-            return Ok((state, ExistingEvents { events: existing_counts, deleted_events }));
+            return Ok((state, ExistingEvents { counts_by_partition: existing_counts, deleted_events }));
         }
-        let has_more = existing_counts.iter().any(|(partition, events)| {
+        let has_more_than_backup = existing_counts.iter().any(|(partition, events)| {
             backup_counts.get(partition).is_none_or(|backup_count| events > backup_count)
         });
-        if has_more {
-            return conflict("the stream already contains other events".to_owned());
+        if has_more_than_backup {
+            return conflict_result("the stream already contains other events".to_owned());
         }
-        let mut from = Cursor::start(latest.cursor.stream);
+        let mut from = Cursor::start(stream_end.cursor.stream);
         lanes.iter().for_each(|(lane, first, _)| from.set(lane.origin, lane.partition, *first));
         // Compare each partition's first event first, which usually finds a conflict without reading everything.
         let first_events: EventCounts = existing_counts.keys().map(|partition| (*partition, 1)).collect();
         for events in [&first_events, &existing_counts] {
-            let retained = match self.backup_digests(events, progress, on_progress).await {
+            let lane_retention = match self.backup_digests(events, progress, on_progress).await {
                 Err(BackupError::Damaged(reason)) => {
                     return Ok((StreamState::Damaged(reason), ExistingEvents::default()));
                 }
-                retained => retained?,
+                lane_retention => lane_retention?,
             };
-            if self.cluster_digests(events, &from).await? != retained {
-                return conflict("the stream already contains other events".to_owned());
+            if self.cluster_digests(events, &from).await? != lane_retention {
+                return conflict_result("the stream already contains other events".to_owned());
             }
         }
         let state = if existing_counts == backup_counts {
@@ -120,21 +124,23 @@ impl RestoreTarget<'_> {
         } else {
             StreamState::Partial(existing_counts.values().sum())
         };
-        Ok((state, ExistingEvents { events: existing_counts, deleted_events }))
+        Ok((state, ExistingEvents { counts_by_partition: existing_counts, deleted_events }))
     }
 
-    /// Returns the cursor after the backup's events, if this region's lanes start with all of those events.
+    /// Returns the cursor just after the restored events, or `None` unless this region's lanes begin with all events of
+    /// the backup.
     pub(super) async fn find_restored_end(
         &self,
         progress: &mut Progress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<Option<Cursor>, BackupError> {
-        let (latest, backup_counts) = (self.client.latest(self.name).await?, events_by_partition(self.entry));
-        let (local_origin, mut from) = (latest.confirmed, latest.cursor);
-        let retained = self.client.admin().retention(self.name, None).await?.lanes;
+        let (stream_end, backup_counts) =
+            (self.client.latest(self.name).await?, events_by_partition(self.entry));
+        let (local_origin, mut from) = (stream_end.confirmed, stream_end.cursor);
+        let lane_retention = self.client.admin().retention(self.name, None).await?.lanes;
         let lacks_events =
             backup_counts.iter().any(|(partition, events)| from.next(local_origin, *partition).0 < *events);
-        if lacks_events || retained.iter().any(|lane| lane.kept_from > 0) {
+        if lacks_events || lane_retention.iter().any(|lane| lane.kept_from > 0) {
             return Ok(None);
         }
         let mut end = Cursor::start(from.stream);
@@ -163,7 +169,7 @@ impl RestoreTarget<'_> {
             tenant: self.entry.tenant.clone(),
             name: self.name.to_owned(),
             retained_ranges,
-            end: end.clone(),
+            end_cursor: end.clone(),
         }];
         let topology = self.client.admin().topology().await?;
         for region in OtherRegion::list_from_topology(&topology) {
@@ -171,7 +177,9 @@ impl RestoreTarget<'_> {
             match older_events.as_deref() {
                 None => {
                     let name = &region.name;
-                    return Ok(Some(format!("cannot check whether region {name} still stores events of this stream")));
+                    return Ok(Some(format!(
+                        "cannot check whether region {name} still stores events of this stream"
+                    )));
                 }
                 Some([older_events, ..]) => {
                     let (name, events) = (&region.name, older_events.events);
@@ -186,25 +194,26 @@ impl RestoreTarget<'_> {
         Ok(None)
     }
 
-    /// Returns a digest per partition of the first `existing` events in the cluster, starting at `from`.
+    /// Hashes the events in the cluster, starting at `from`, and returns one digest per partition. `event_counts` gives
+    /// the number of events to hash in each partition.
     async fn cluster_digests(
         &self,
-        existing: &EventCounts,
+        event_counts: &EventCounts,
         from: &Cursor,
     ) -> Result<Vec<blake3::Hash>, BackupError> {
         let from = StartFrom::Cursor(from.clone());
         let options = ConsumerOptions { from, timeout: self.idle_timeout, ..ConsumerOptions::default() };
         let mut consumer = self.client.consumer(self.name, options)?;
-        let mut prefix_hasher = PrefixHasher::new(existing);
-        let mut last_progress = Instant::now();
+        let mut prefix_hasher = PrefixHasher::new(event_counts);
+        let mut last_progress_at = Instant::now();
         while !prefix_hasher.is_complete() {
-            let Ok(item) = timeout_at(last_progress + self.idle_timeout, consumer.next()).await else {
+            let Ok(item) = timeout_at(last_progress_at + self.idle_timeout, consumer.next()).await else {
                 // A timeout means that events were deleted in the meantime, so return no digests, which match no
                 // backup.
                 return Ok(Vec::new());
             };
             if let Item::Event(event) = item? {
-                last_progress = Instant::now();
+                last_progress_at = Instant::now();
                 let (key, value, headers) = (event.key, event.value, event.headers);
                 let timestamp = event.timestamp;
                 prefix_hasher.add(event.lane.partition, &BatchEvent { key, value, headers, timestamp });
@@ -216,11 +225,11 @@ impl RestoreTarget<'_> {
     /// Returns a digest per partition of the first `existing` events in the backup.
     async fn backup_digests(
         &self,
-        existing: &EventCounts,
+        event_counts: &EventCounts,
         progress: &mut Progress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<Vec<blake3::Hash>, BackupError> {
-        let mut prefix_hasher = PrefixHasher::new(existing);
+        let mut prefix_hasher = PrefixHasher::new(event_counts);
         let mut batches = MergedBatches::new(self.archive, self.entry);
         while !prefix_hasher.is_complete()
             && let Some(batch) = batches.next().await?
@@ -241,10 +250,10 @@ struct PrefixHasher {
 }
 
 impl PrefixHasher {
-    fn new(existing: &EventCounts) -> Self {
-        let remaining =
-            existing.iter().map(|(partition, events)| (*partition, (*events, blake3::Hasher::new())));
-        Self { partition_hashers: remaining.collect() }
+    fn new(event_counts: &EventCounts) -> Self {
+        let partition_hashers =
+            event_counts.iter().map(|(partition, events)| (*partition, (*events, blake3::Hasher::new())));
+        Self { partition_hashers: partition_hashers.collect() }
     }
 
     fn is_complete(&self) -> bool {

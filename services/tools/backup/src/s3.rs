@@ -6,7 +6,7 @@ use std::time::Duration;
 use object_store::RetryConfig;
 use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 
-use crate::http::Connector;
+use crate::http::StoreHttpConnector;
 
 /// The non-empty `AWS_…` variables.
 pub(crate) struct S3Settings(BTreeMap<String, String>);
@@ -38,10 +38,10 @@ impl S3Settings {
     /// Builds the client. It connects at its first request.
     pub fn client(&self, bucket: &str, timeout: Duration) -> Result<AmazonS3, String> {
         if !self.has_credentials() {
-            let sources = CREDENTIAL_SOURCES.map(|names| names.join(" with ")).join(", ");
+            let credential_sources_text = CREDENTIAL_SOURCES.map(|names| names.join(" with ")).join(", ");
             return Err(format!(
                 "no S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or configure a \
-                 role. Accepted environment variables: {sources}"
+                 role. Accepted environment variables: {credential_sources_text}"
             ));
         }
         let mut builder = AmazonS3Builder::new();
@@ -59,9 +59,11 @@ impl S3Settings {
         let endpoints = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
         let endpoint = endpoints.into_iter().find_map(|name| self.0.get(name));
         let needs_tls = !endpoint.is_some_and(|url| url.starts_with("http://"));
-        let connector = Connector::new(needs_tls, self.0.get("AWS_CA_BUNDLE").map(Into::into), timeout)?;
-        let retry = RetryConfig { retry_timeout: timeout, ..RetryConfig::default() };
-        let builder = builder.with_bucket_name(bucket).with_http_connector(connector).with_retry(retry);
+        let connector =
+            StoreHttpConnector::new(needs_tls, self.0.get("AWS_CA_BUNDLE").map(Into::into), timeout)?;
+        let retry_config = RetryConfig { retry_timeout: timeout, ..RetryConfig::default() };
+        let builder =
+            builder.with_bucket_name(bucket).with_http_connector(connector).with_retry(retry_config);
         builder.build().map_err(|error| error.to_string())
     }
 }
@@ -72,7 +74,7 @@ mod tests {
     use std::net::TcpListener;
     use std::sync::mpsc::{Receiver, channel};
 
-    use meridian_tls::{Authority, Validity};
+    use meridian_tls::{CertificateAuthority, Validity};
     use object_store::path::Path;
     use object_store::{ObjectStoreExt as _, PutPayload};
 
@@ -95,16 +97,19 @@ mod tests {
             for stream in listener.incoming().flatten() {
                 let mut reader = BufReader::new(&stream);
                 let lines = reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
-                let head = lines.collect::<Vec<_>>().join("\n").to_lowercase();
-                let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-                reader.read_exact(&mut vec![0; length.map_or(0, |text| text.parse().unwrap())]).unwrap();
-                let body = match head.split(' ').nth(1).unwrap_or_default() {
+                let request_head = lines.collect::<Vec<_>>().join("\n").to_lowercase();
+                let content_length =
+                    request_head.lines().find_map(|line| line.strip_prefix("content-length: "));
+                reader
+                    .read_exact(&mut vec![0; content_length.map_or(0, |text| text.parse().unwrap())])
+                    .unwrap();
+                let body = match request_head.split(' ').nth(1).unwrap_or_default() {
                     "/latest/api/token" => "session",
                     "/latest/meta-data/iam/security-credentials/" => "role",
                     "/latest/meta-data/iam/security-credentials/role" | "/pod" => CREDENTIALS,
                     _ => "",
                 };
-                let _ = request_heads.send(head);
+                let _ = request_heads.send(request_head);
                 let headers = format!("Connection: close\r\nETag: \"1\"\r\nContent-Length: {}", body.len());
                 let _ = write!(&stream, "HTTP/1.1 200 OK\r\n{headers}\r\n\r\n{body}");
             }
@@ -126,7 +131,8 @@ mod tests {
         let dir = tempfile::TempDir::new().unwrap();
         let (token, ca) = (dir.path().join("token"), dir.path().join("ca.crt"));
         std::fs::write(&token, "pod-token").unwrap();
-        let authority = Authority::new("test", Validity::lasting(Duration::from_secs(3600))).unwrap();
+        let authority =
+            CertificateAuthority::new("test", Validity::lasting(Duration::from_secs(3600))).unwrap();
         std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
         let (tls_url, pod_url) = (url.replace("http:", "https:"), format!("{url}/pod"));
         let store_variables =
@@ -153,9 +159,12 @@ mod tests {
         for (mode, is_sent) in [("", true), ("when_required", false)] {
             let client = client(&url, &[("AWS_REQUEST_CHECKSUM_CALCULATION", mode)]);
             client.put(&Path::from("a"), PutPayload::from_static(b"abc")).await.unwrap();
-            let upload = request_heads.try_iter().last().unwrap();
-            assert!(upload.starts_with("put /bucket/a ") && upload.contains("credential=role/"), "{upload}");
-            assert_eq!(upload.contains(&checksum), is_sent, "{upload}");
+            let upload_request = request_heads.try_iter().last().unwrap();
+            assert!(
+                upload_request.starts_with("put /bucket/a ") && upload_request.contains("credential=role/"),
+                "{upload_request}"
+            );
+            assert_eq!(upload_request.contains(&checksum), is_sent, "{upload_request}");
         }
     }
 

@@ -16,20 +16,24 @@ pub(crate) struct ShareGroupEntry {
 }
 
 /// Reads the settings of the client's tenant. Nodes of older releases have none.
-pub(crate) async fn read(admin: &Admin) -> Result<ShareGroups, SdkError> {
-    let rows = match admin.list_share_group_settings().await {
+pub(crate) async fn read_settings(admin: &Admin) -> Result<ShareGroups, SdkError> {
+    let group_settings = match admin.list_share_group_settings().await {
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
-        rows => rows?,
+        group_settings => group_settings?,
     };
-    let entry = |v1::ShareGroupSettings { group, lease_ms, max_tries }| {
+    let to_named_entry = |v1::ShareGroupSettings { group, lease_ms, max_tries }| {
         (group, ShareGroupEntry { lease_ms, max_tries })
     };
-    Ok(rows.into_iter().map(entry).collect())
+    Ok(group_settings.into_iter().map(to_named_entry).collect())
 }
 
-/// Stores the settings of the groups that have none. Returns a message for each group that the cluster rejects.
-pub(crate) async fn restore_missing(admin: &Admin, groups: &ShareGroups) -> Result<Vec<String>, SdkError> {
-    let (existing_groups, mut rejections) = (read(admin).await?, Vec::new());
+/// Restores the settings of each share group that has no settings in the cluster. Returns a message for each group that
+/// the cluster rejects.
+pub(crate) async fn restore_missing_settings(
+    admin: &Admin,
+    groups: &ShareGroups,
+) -> Result<Vec<String>, SdkError> {
+    let (existing_groups, mut rejections) = (read_settings(admin).await?, Vec::new());
     for (group, entry) in groups.iter().filter(|(group, _)| !existing_groups.contains_key(*group)) {
         let ShareGroupEntry { lease_ms, max_tries } = *entry;
         match admin

@@ -28,11 +28,12 @@ impl<'a> SizeLimitOverride<'a> {
         Self { client, tenant, stream_name, timeout, is_raised: false, original_label: None }
     }
 
-    /// Publishes an event that exceeds the stream's limit. No other event may be in flight, because it would overtake
-    /// this one after a rejection. The inner error says why the stream rejects the event and how to fix that.
+    /// Raises the stream's size limit and publishes an oversized event. No other event may be in flight, because it
+    /// could overtake a retry of this event. The inner error explains why the stream rejects the event and how to fix
+    /// that.
     pub async fn publish(&mut self, event: &Event) -> Result<Result<Ack, String>, BackupError> {
         if !self.is_raised {
-            match self.set_label(Some(LARGE_EVENT_BYTES.to_string())).await {
+            match self.set_size_label(Some(LARGE_EVENT_BYTES.to_string())).await {
                 Ok(original_label) => (self.is_raised, self.original_label) = (true, original_label),
                 Err(SdkError::Refused(error)) => return Ok(Err(self.too_large_message(&error.to_string()))),
                 Err(error) => return Err(error.into()),
@@ -56,7 +57,7 @@ impl<'a> SizeLimitOverride<'a> {
         if !self.is_raised {
             return Ok(());
         }
-        self.set_label(self.original_label.clone()).await.map(drop).map_err(|error| {
+        self.set_size_label(self.original_label.clone()).await.map(drop).map_err(|error| {
             let (tenant, name) = (self.tenant, self.stream_name);
             BackupError::Input(format!(
                 "cannot reset the event size limit of {tenant}/{name}: {error}. The restore had raised \
@@ -74,18 +75,18 @@ impl<'a> SizeLimitOverride<'a> {
         delivery.await
     }
 
-    /// Sets or removes the size label, and returns its previous value.
-    async fn set_label(&self, label: Option<String>) -> Result<Option<String>, SdkError> {
+    /// Sets or removes the stream label that overrides the event size limit. Returns the label's previous value.
+    async fn set_size_label(&self, label: Option<String>) -> Result<Option<String>, SdkError> {
         let admin = self.client.admin();
         let deadline = Instant::now() + self.timeout;
         loop {
-            let row = admin.get_stream(self.stream_name).await?;
-            let mut settings = row.settings.unwrap_or_default();
+            let stream_info = admin.get_stream(self.stream_name).await?;
+            let mut settings = stream_info.settings.unwrap_or_default();
             let original_label = match &label {
                 Some(label) => settings.labels.insert(MESSAGE_BYTES_LABEL.to_owned(), label.clone()),
                 None => settings.labels.remove(MESSAGE_BYTES_LABEL),
             };
-            match admin.update_stream(self.stream_name, settings, row.version).await {
+            match admin.update_stream(self.stream_name, settings, stream_info.version).await {
                 Err(SdkError::Refused(error))
                     if error.reason == Reason::VersionConflict && Instant::now() < deadline => {}
                 update_result => return update_result.map(|_| original_label),
@@ -113,12 +114,12 @@ fn is_too_large(error: &PublishError) -> bool {
 }
 
 /// Returns the CLI command that sets or removes a stream's size label.
-fn label_command(tenant: &str, name: &str, label: Option<&str>) -> String {
-    let option = match label {
+fn label_command(tenant: &str, stream_name: &str, label: Option<&str>) -> String {
+    let label_flag = match label {
         Some(bytes) => format!("--label {MESSAGE_BYTES_LABEL}={bytes}"),
         None => format!("--remove-label {MESSAGE_BYTES_LABEL}"),
     };
-    format!("meridian stream update {name} --tenant {tenant} {option}")
+    format!("meridian stream update {stream_name} --tenant {tenant} {label_flag}")
 }
 
 #[cfg(test)]

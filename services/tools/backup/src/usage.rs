@@ -24,11 +24,11 @@ pub type FrameVisitor<'a> = &'a mut (dyn FnMut(Origin, Offset, &[u8]) + Send);
 /// [`BackupError`], including if the backup has no usage or only a part of it.
 pub async fn read_usage(
     location: &Location,
-    number: Option<u64>,
-    visit: FrameVisitor<'_>,
+    backup_number: Option<u64>,
+    visit_frame: FrameVisitor<'_>,
 ) -> Result<Timestamp, BackupError> {
     let archive = Archive::open(location).await?;
-    let manifest = archive.require_backup(number).await?;
+    let manifest = archive.require_backup(backup_number).await?;
     let entry = manifest.streams.iter().find(|entry| entry.is_usage()).ok_or_else(|| {
         BackupError::Input(format!(
             "backup {} in {} contains no usage. Possible causes: metering was not enabled, the \
@@ -42,15 +42,16 @@ pub async fn read_usage(
             "cannot compute usage totals: the backup is missing {gap}"
         )));
     }
-    visit_frames(&archive, entry, visit).await?;
+    visit_frames(&archive, entry, visit_frame).await?;
     Ok(Timestamp(manifest.begun_at_ms))
 }
 
-/// Reads the packs once per incarnation, because the ledger folds a region's incarnations in order.
+/// Visits all usage frames. Reads the packs once per region incarnation, because the ledger must process a region's
+/// incarnations in order.
 async fn visit_frames(
     archive: &Archive,
     entry: &StreamEntry,
-    visit: FrameVisitor<'_>,
+    visit_frame: FrameVisitor<'_>,
 ) -> Result<(), BackupError> {
     for incarnation in entry.lanes.iter().map(|lane| lane.lane.incarnation).collect::<BTreeSet<_>>() {
         let mut packs = std::pin::pin!(archive.read_packs(entry));
@@ -60,7 +61,7 @@ async fn visit_frames(
                 if batch.lane.incarnation == incarnation {
                     let origin = batch.lane.origin();
                     for record in decode_records(batch)? {
-                        visit(origin, record.offset, record.event.value.as_deref().unwrap_or_default());
+                        visit_frame(origin, record.offset, record.event.value.as_deref().unwrap_or_default());
                     }
                 }
             }
@@ -80,24 +81,25 @@ pub struct InvoiceNumbers {
 
 /// The last month for which the backed-up cluster invoiced an organisation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct InvoicedThrough {
+pub struct LastInvoicedMonth {
     /// The month, such as `2026-03`.
     pub month: String,
-    /// Whether this cluster has the opening balance, so that commitments and credits continue.
+    /// Whether the organisation's opening balance was restored in this cluster, so that its spending commitments and
+    /// credits continue.
     pub carried_over: bool,
 }
 
-/// The organisations, invoices and credit notes in a backup. Facts may be repeated and arrive in any order.
+/// The organisations, invoices and credit notes in a backup. Their records may be repeated and arrive in any order.
 #[derive(Debug, Default)]
 pub(crate) struct InvoiceHistory {
-    numbers: InvoiceNumbers,
+    highest_numbers: InvoiceNumbers,
     /// The newest version of each organisation, by id.
     organisations: BTreeMap<u64, v1::Organisation>,
     deleted_organisations: BTreeSet<u64>,
     /// Invoices by organisation id, then invoice number.
     invoices: BTreeMap<u64, BTreeMap<String, v1::Invoice>>,
     /// The last invoiced month of each organisation, by name. Set by `restore`.
-    pub last_invoiced_months: BTreeMap<String, InvoicedThrough>,
+    pub last_invoiced_months: BTreeMap<String, LastInvoicedMonth>,
 }
 
 impl InvoiceHistory {
@@ -110,29 +112,29 @@ impl InvoiceHistory {
         admin: &Admin,
     ) -> Result<Option<InvoiceNumbers>, BackupError> {
         visit_frames(archive, entry, &mut |_, _, frame| self.add_frame(frame)).await?;
-        let InvoiceNumbers { last_invoice, last_credit_note } = self.numbers;
+        let InvoiceNumbers { last_invoice, last_credit_note } = self.highest_numbers;
         if last_invoice == 0 {
             return Ok(None);
         }
-        let is_changed = admin.restore_invoice_numbers(last_invoice, last_credit_note).await?;
+        let are_numbers_restored = admin.restore_invoice_numbers(last_invoice, last_credit_note).await?;
         let balances = self.opening_balances()?;
         for (name, balance) in &balances {
             admin.restore_opening_balance(name, balance.clone()).await?;
         }
-        let rows = admin.list_organisations().await?;
+        let organisations = admin.list_organisations().await?;
         let current_balances: BTreeMap<_, _> =
-            rows.into_iter().filter_map(|row| Some((row.name, row.opening_balance?))).collect();
+            organisations.into_iter().filter_map(|row| Some((row.name, row.opening_balance?))).collect();
         for (name, balance) in balances {
             let carried_over = current_balances.get(&name) == Some(&balance);
             self.last_invoiced_months
-                .insert(name, InvoicedThrough { month: balance.invoiced_through, carried_over });
+                .insert(name, LastInvoicedMonth { month: balance.invoiced_through, carried_over });
         }
-        Ok(is_changed.then_some(self.numbers))
+        Ok(are_numbers_restored.then_some(self.highest_numbers))
     }
 
     /// Returns the balance of each existing organisation that was ever invoiced, by name.
     fn opening_balances(&self) -> Result<BTreeMap<String, v1::OpeningBalance>, BackupError> {
-        let InvoiceNumbers { last_invoice, last_credit_note } = self.numbers;
+        let InvoiceNumbers { last_invoice, last_credit_note } = self.highest_numbers;
         let mut balances = BTreeMap::new();
         for row in self.organisations.values().filter(|row| !self.deleted_organisations.contains(&row.id)) {
             let organisation_invoices = self.invoices.get(&row.id).into_iter().flat_map(BTreeMap::values);
@@ -152,11 +154,11 @@ impl InvoiceHistory {
     fn add_frame(&mut self, frame: &[u8]) {
         let frame = v1::UsageFrame::decode(frame).ok().and_then(|frame| frame.frame);
         let Some(v1::usage_frame::Frame::Facts(facts)) = frame else { return };
-        facts.facts.into_iter().filter_map(|fact| fact.fact).for_each(|fact| self.add(fact));
+        facts.facts.into_iter().filter_map(|fact| fact.fact).for_each(|fact| self.add_fact(fact));
     }
 
-    fn add(&mut self, fact: Fact) {
-        let InvoiceNumbers { last_invoice, last_credit_note } = &mut self.numbers;
+    fn add_fact(&mut self, fact: Fact) {
+        let InvoiceNumbers { last_invoice, last_credit_note } = &mut self.highest_numbers;
         match fact {
             Fact::Invoice(invoice) => {
                 let number: Option<u64> =
@@ -201,9 +203,9 @@ mod tests {
 
         let mut history = InvoiceHistory::default();
         for (id, name) in [(1, "acme"), (2, "beta"), (3, "deleted"), (4, "never-invoiced")] {
-            history.add(organisation(id, name, None));
+            history.add_fact(organisation(id, name, None));
         }
-        history.add(Fact::OrganisationDeleted(3));
+        history.add_fact(Fact::OrganisationDeleted(3));
         for (kind, number, organisation_id, month) in [
             (Invoice, "INV-000003", 1, "2026-03"),
             (Invoice, "INV-000001", 1, "2026-02"),
@@ -211,7 +213,7 @@ mod tests {
             (Invoice, "INV-000004", 3, "2026-02"),
             (CreditNote, "CN-000001", 2, "2026-04"),
         ] {
-            history.add(Fact::Invoice(v1::Invoice {
+            history.add_fact(Fact::Invoice(v1::Invoice {
                 kind: kind.into(),
                 number: number.into(),
                 organisation_id,
@@ -220,14 +222,17 @@ mod tests {
                 ..Default::default()
             }));
         }
-        assert_eq!(history.numbers, InvoiceNumbers { last_invoice: 4, last_credit_note: 1 });
+        assert_eq!(history.highest_numbers, InvoiceNumbers { last_invoice: 4, last_credit_note: 1 });
         let mut balances = history.opening_balances().unwrap();
         let months: Vec<_> =
             balances.iter().map(|(name, row)| (&name[..], &row.invoiced_through[..])).collect();
         assert_eq!(months, [("acme", "2026-03"), ("beta", "2026-02")]);
 
         let mut restored_history = InvoiceHistory::default();
-        restored_history.add(organisation(1, "acme", balances.remove("acme")));
-        assert_eq!(restored_history.numbers, history.numbers, "a second restore continues the numbers too");
+        restored_history.add_fact(organisation(1, "acme", balances.remove("acme")));
+        assert_eq!(
+            restored_history.highest_numbers, history.highest_numbers,
+            "a second restore continues the numbers too"
+        );
     }
 }

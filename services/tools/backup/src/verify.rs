@@ -17,13 +17,13 @@ use crate::{BackupError, Location, Progress, ProgressCallback};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyReport {
     /// The backup's number in its location.
-    pub number: u64,
+    pub backup_number: u64,
     /// The id of the backed-up cluster.
-    pub cluster: String,
+    pub cluster_uuid: String,
     /// The number of streams in the backup.
-    pub streams: usize,
+    pub stream_count: usize,
     /// The number of events read.
-    pub events: u64,
+    pub event_count: u64,
     /// The size of the batches read, in bytes.
     pub bytes: u64,
     /// The number of events that are identical in the cluster, or `None` if there was no comparison.
@@ -52,21 +52,21 @@ pub struct Finding {
 pub async fn verify(
     location: &Location,
     number: Option<u64>,
-    compare_with: Option<&Client>,
+    comparison_client: Option<&Client>,
     idle_timeout: Duration,
     on_progress: ProgressCallback<'_>,
 ) -> Result<VerifyReport, BackupError> {
     let archive = Archive::open(location).await?;
     let manifest = archive.require_backup(number).await?;
-    let mut cluster = match compare_with {
+    let mut cluster = match comparison_client {
         Some(client) => Some(LiveCluster::connect(client, &manifest, location, idle_timeout).await?),
         None => None,
     };
     let mut report = VerifyReport {
-        number: manifest.number,
-        cluster: manifest.cluster.clone(),
-        streams: manifest.streams.len(),
-        matched_events: compare_with.map(|_| 0),
+        backup_number: manifest.number,
+        cluster_uuid: manifest.cluster.clone(),
+        stream_count: manifest.streams.len(),
+        matched_events: comparison_client.map(|_| 0),
         omissions: manifest.omissions(),
         ..VerifyReport::default()
     };
@@ -90,14 +90,14 @@ pub async fn verify(
             for batch in pack.batches() {
                 match batch {
                     Ok(batch) => {
-                        report.events += u64::from(batch.event_count);
+                        report.event_count += u64::from(batch.event_count);
                         report.bytes += batch.bytes.len() as u64;
                         range_hasher.add(&batch);
                     }
                     Err(reason) => findings.push(format!("backup file {}: {reason}", number + 1)),
                 }
             }
-            let (events, bytes) = (report.events, report.bytes);
+            let (events, bytes) = (report.event_count, report.bytes);
             on_progress(Progress {
                 completed_streams: index,
                 total_streams: manifest.streams.len(),
@@ -106,8 +106,10 @@ pub async fn verify(
             });
         }
         if findings.is_empty() && positions != entry.positions() {
-            findings
-                .push("the backup is damaged: the stream's backup files do not contain the expected events".to_owned());
+            findings.push(
+                "the backup is damaged: the stream's backup files do not contain the expected events"
+                    .to_owned(),
+            );
         }
         report.is_damaged |= !findings.is_empty();
         if let (Some(cluster), Some(matched_events)) = (&cluster, &mut report.matched_events) {
@@ -147,24 +149,24 @@ impl LiveCluster {
         let mut streams_by_id = HashMap::new();
         for tenant in manifest.streams.iter().map(|entry| &entry.tenant).collect::<BTreeSet<_>>() {
             let client = tenant_client(client, tenant, idle_timeout)?;
-            let rows = match client.admin().list_streams().await.map_err(BackupError::from) {
+            let listed_streams = match client.admin().list_streams().await.map_err(BackupError::from) {
                 Err(error) if error.is_not_found() => continue,
-                rows => rows?,
+                listed_streams => listed_streams?,
             };
-            for row in rows {
+            for row in listed_streams {
                 streams_by_id.insert(StreamId(row.id), (client.clone(), row.name.unwrap_or_default().stream));
             }
         }
         Ok(Self { streams_by_id, regions: manifest.regions.clone() })
     }
 
-    /// Returns a hasher limited to the offset ranges that this region stores of a stream.
+    /// Returns a hasher that covers only those offset ranges of the stream that this region still stores.
     async fn comparable_ranges(&mut self, entry: &StreamEntry) -> Result<RangeHasher, BackupError> {
         let Some((client, name)) = self.streams_by_id.get(&entry.id) else {
             return Ok(RangeHasher::default());
         };
-        let extents = match client.admin().list_lanes(name).await {
-            Ok(extents) => extents,
+        let lane_extents = match client.admin().list_lanes(name).await {
+            Ok(lane_extents) => lane_extents,
             Err(error) => {
                 let error = BackupError::from(error);
                 if !error.is_not_found() {
@@ -175,7 +177,7 @@ impl LiveCluster {
             }
         };
         let stored_ranges =
-            extents.into_iter().map(|extent| (extent.lane.into(), (extent.start, extent.end)));
+            lane_extents.into_iter().map(|extent| (extent.lane.into(), (extent.start, extent.end)));
         Ok(RangeHasher {
             stored_ranges: stored_ranges.collect(),
             hashed_ranges: Vec::new(),
@@ -191,12 +193,12 @@ impl LiveCluster {
         findings: &mut Vec<String>,
     ) -> Result<u64, BackupError> {
         let Some((client, name)) = self.streams_by_id.get(&entry.id) else { return Ok(0) };
-        let range = |hashed_range: &HashedRange| LaneRange {
+        let to_lane_range = |hashed_range: &HashedRange| LaneRange {
             lane: hashed_range.lane.to_lane(entry.id),
             start: hashed_range.first_offset,
             end: hashed_range.end_offset,
         };
-        let ranges: Vec<LaneRange> = range_hasher.hashed_ranges.iter().map(range).collect();
+        let ranges: Vec<LaneRange> = range_hasher.hashed_ranges.iter().map(to_lane_range).collect();
         if ranges.is_empty() {
             return Ok(0);
         }
@@ -205,7 +207,7 @@ impl LiveCluster {
         for (hashed_range, digest) in range_hasher.hashed_ranges.into_iter().zip(digests) {
             let Lane { partition, origin, .. } = hashed_range.lane.to_lane(entry.id);
             let region = self.regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
-            let description = format!(
+            let range_description = format!(
                 "offsets {} to {} of partition {partition} from {region}",
                 hashed_range.first_offset, hashed_range.end_offset
             );
@@ -216,30 +218,29 @@ impl LiveCluster {
                 Ok(digest) => match digest.damaged {
                     Some((damaged_offset, reason)) => {
                         findings.push(format!(
-                            "{description} are damaged in the cluster, at {damaged_offset}: {reason}"
+                            "{range_description} are damaged in the cluster, at {damaged_offset}: {reason}"
                         ));
                     }
-                    None => mismatches.push((hashed_range, description)),
+                    None => mismatches.push((hashed_range, range_description)),
                 },
                 Err(SdkError::Refused(error)) => {
-                    findings.push(format!("cannot verify {description}: the cluster returned {error}"))
+                    findings.push(format!("cannot verify {range_description}: the cluster returned {error}"))
                 }
                 Err(error) => return Err(error.into()),
             }
         }
         if !mismatches.is_empty() {
             // Events that the cluster deleted in the meantime are not a difference.
-            let extents = client.admin().list_lanes(name).await?;
+            let lane_extents = client.admin().list_lanes(name).await?;
             let is_retained = |hashed_range: &HashedRange| {
-                let extent = extents.iter().find(|extent| LaneKey::from(extent.lane) == hashed_range.lane);
+                let extent =
+                    lane_extents.iter().find(|extent| LaneKey::from(extent.lane) == hashed_range.lane);
                 extent.is_some_and(|extent| extent.start <= hashed_range.first_offset)
             };
             mismatches.retain(|(hashed_range, _)| is_retained(hashed_range));
-            findings.extend(
-                mismatches
-                    .into_iter()
-                    .map(|(_, description)| format!("{description} differ from the events in the cluster")),
-            );
+            findings.extend(mismatches.into_iter().map(|(_, range_description)| {
+                format!("{range_description} differ from the events in the cluster")
+            }));
         }
         Ok(matched_events)
     }
@@ -269,12 +270,12 @@ impl RangeHasher {
         if !self.stored_ranges.get(&lane).is_some_and(|(start, end)| (*start..*end).contains(&base)) {
             return;
         }
-        let adjacent_index = self
+        let adjacent_range_index = self
             .last_range_index
             .get(&lane)
             .copied()
-            .filter(|&adjacent_index| self.hashed_ranges[adjacent_index].end_offset == base);
-        let index = adjacent_index.unwrap_or_else(|| {
+            .filter(|&adjacent_range_index| self.hashed_ranges[adjacent_range_index].end_offset == base);
+        let index = adjacent_range_index.unwrap_or_else(|| {
             self.hashed_ranges.push(HashedRange {
                 lane,
                 first_offset: base,

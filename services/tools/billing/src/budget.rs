@@ -10,7 +10,7 @@ use meridian_terminal::{human, table};
 use serde_json::{Value, json};
 
 use super::common::{
-    ConnectionArgs, IgnoreNotFoundArgs, ResourceName, check_empty_list, not_found, to_failure,
+    ConnectionArgs, IgnoreNotFoundArgs, ResourceName, check_organisation_exists, not_found, to_failure,
     with_suggestions,
 };
 use super::text::{self, unknown_item_error};
@@ -81,11 +81,12 @@ pub struct Delete {
     connection: ConnectionArgs,
 }
 
-fn parse_percent(text: &str) -> Result<u32, String> {
-    text.trim()
+fn parse_percent(argument: &str) -> Result<u32, String> {
+    argument
+        .trim()
         .trim_end_matches('%')
         .parse()
-        .map_err(|_| format!("invalid percentage {text:?}: expected whole numbers, such as 50,80,100"))
+        .map_err(|_| format!("invalid percentage {argument:?}: expected whole numbers, such as 50,80,100"))
 }
 
 impl BudgetRef {
@@ -95,7 +96,7 @@ impl BudgetRef {
         Ok(budgets.into_iter().filter_map(|row| row.budget).collect())
     }
 
-    fn title(&self) -> String {
+    fn display_name(&self) -> String {
         format!("budget {} of {}", self.budget, self.organisation)
     }
 }
@@ -115,7 +116,7 @@ impl Set {
                 );
                 return Err(Failure::input(format!(
                     "{} does not exist{suggestion}; add --amount to create it",
-                    self.budget_ref.title()
+                    self.budget_ref.display_name()
                 )));
             }
         };
@@ -144,7 +145,7 @@ async fn fetch_budgets(
     let request =
         v1::ListBudgetsRequest { organisation: organisation.to_owned(), without_spend, ..Default::default() };
     let budgets = admin.list_budgets(request).await.map_err(to_failure)?;
-    check_empty_list(admin, organisation, &budgets).await?;
+    check_organisation_exists(admin, organisation, &budgets).await?;
     Ok(budgets)
 }
 
@@ -162,7 +163,7 @@ pub async fn run(command: Command) -> Outcome {
             .await?;
             eprintln!(
                 "{} {}",
-                args.budget_ref.title(),
+                args.budget_ref.display_name(),
                 if response.changed { "was saved" } else { "is unchanged" }
             );
             if let Ok(Some(organisation)) = admin.organisation(&budget.organisation).await
@@ -182,7 +183,7 @@ pub async fn run(command: Command) -> Outcome {
                 fetch_budgets(&connection.admin()?, &organisation.unwrap_or_default(), false).await?;
             match json {
                 true => budgets.iter().try_for_each(|row| output::json(&to_json(row)))?,
-                false => output::text(list_page(&budgets).text())?,
+                false => output::text(render_list(&budgets).text())?,
             }
             if !json && budgets.iter().any(|row| !row.spent.is_empty() && row.forecast.is_empty()) {
                 eprintln!("a forecast is available once a full day of the month has been metered");
@@ -193,15 +194,16 @@ pub async fn run(command: Command) -> Outcome {
             if !admin.delete_budget(&budget_ref.organisation, &budget_ref.budget).await.map_err(to_failure)? {
                 let organisation_budgets =
                     budget_ref.list_organisation_budgets(&admin).await.unwrap_or_default();
-                let names: Vec<String> = organisation_budgets.into_iter().map(|budget| budget.name).collect();
+                let budget_names: Vec<String> =
+                    organisation_budgets.into_iter().map(|budget| budget.name).collect();
                 return ignore_not_found.handle_missing(not_found(
-                    &budget_ref.title(),
+                    &budget_ref.display_name(),
                     &budget_ref.budget,
-                    &names,
+                    &budget_names,
                     "budget",
                 ));
             }
-            eprintln!("deleted {}", budget_ref.title());
+            eprintln!("deleted {}", budget_ref.display_name());
         }
     }
     Ok(Exit::Ok)
@@ -218,7 +220,7 @@ fn matches_no_tenant(labels: &text::Labels, organisation: &v1::Organisation) -> 
     !labels.is_empty() && !organisation.tenants.iter().any(has_all_labels)
 }
 
-fn list_page(budgets: &[v1::BudgetStanding]) -> Page {
+fn render_list(budgets: &[v1::BudgetStanding]) -> Page {
     let rows = budgets.iter().cloned().map(|row| {
         let budget = row.budget.unwrap_or_default();
         let reached_threshold = if row.reached == 0 { String::new() } else { format!("{}%", row.reached) };
@@ -234,9 +236,12 @@ fn list_page(budgets: &[v1::BudgetStanding]) -> Page {
             labels,
         ]
     });
-    let amounts =
+    let amount_columns =
         [Number("amount"), Number("spent"), Number("forecast"), Text("currency"), Number("reached")];
-    table::page(&[&[Text("organisation"), Text("budget")], &amounts[..], &[Text("labels")]].concat(), rows)
+    table::page(
+        &[&[Text("organisation"), Text("budget")], &amount_columns[..], &[Text("labels")]].concat(),
+        rows,
+    )
 }
 
 fn to_json(row: &v1::BudgetStanding) -> Value {
@@ -260,21 +265,22 @@ mod tests {
         set: Set,
     }
 
-    fn set(args: &str, existing: &[v1::Budget]) -> Result<v1::Budget, String> {
+    fn build_from_args(args: &str, existing: &[v1::Budget]) -> Result<v1::Budget, String> {
         let cli = TestCli::parse_from(format!("set acme {args}").split(' '));
         cli.set.build_budget(existing.to_vec()).map_err(|failure| failure.message)
     }
 
     #[test]
     fn set_preserves_omitted_fields() {
-        let existing = [set("monthly --amount 100 --label team=web --thresholds 100%,50", &[]).unwrap()];
+        let existing =
+            [build_from_args("monthly --amount 100 --label team=web --thresholds 100%,50", &[]).unwrap()];
         assert_eq!(existing[0].thresholds, [50, 100]);
         assert_eq!(
-            set("monthly --amount 200", &existing),
+            build_from_args("monthly --amount 200", &existing),
             Ok(v1::Budget { amount: "200".into(), ..existing[0].clone() })
         );
-        assert!(set("monthly --remove-label team", &existing).unwrap().labels.is_empty());
-        let message = set("montly --thresholds 90", &existing).unwrap_err();
+        assert!(build_from_args("monthly --remove-label team", &existing).unwrap().labels.is_empty());
+        let message = build_from_args("montly --thresholds 90", &existing).unwrap_err();
         assert!(message.contains("did you mean monthly?") && message.contains("--amount"), "{message}");
     }
 
@@ -295,8 +301,8 @@ mod tests {
 
     #[test]
     fn shows_no_spend_without_rate_card() {
-        let budget = set("monthly --amount 100", &[]).ok();
-        let page = list_page(&[v1::BudgetStanding { budget, ..Default::default() }]);
+        let budget = build_from_args("monthly --amount 100", &[]).ok();
+        let page = render_list(&[v1::BudgetStanding { budget, ..Default::default() }]);
         let row: Vec<&str> = page.text().lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["acme", "monthly", "100", "-", "-", "-", "-", "-"]);
     }

@@ -26,7 +26,7 @@ impl ConnectionArgs {
     }
 
     /// Returns an admin client for a node in `region`.
-    pub fn admin_in(&self, region: String) -> Result<Admin, Failure> {
+    pub fn admin_in_region(&self, region: String) -> Result<Admin, Failure> {
         Ok(self.target.region_client(Some(region), self.timeout)?.admin())
     }
 
@@ -36,7 +36,7 @@ impl ConnectionArgs {
     }
 
     /// Like `client`, but connects to `region` if one is given.
-    pub fn client_in(&self, region: Option<String>) -> Result<Client, Failure> {
+    pub fn client_in_region(&self, region: Option<String>) -> Result<Client, Failure> {
         region.map_or_else(
             || self.client(),
             |region| self.target.tenant_region_client(TenantName::system(), region, self.timeout),
@@ -83,7 +83,7 @@ impl IgnoreNotFoundArgs {
     }
 }
 
-/// A resource name entered by the user.
+/// The name of an organisation, tenant or rate card, as the user entered it.
 #[derive(Clone, Copy, Debug)]
 pub enum ResourceName<'a> {
     Organisation(&'a str),
@@ -97,7 +97,8 @@ impl<'a> ResourceName<'a> {
         name
     }
 
-    /// Lists the names of this kind that the caller can see. Returns an empty list if the request fails or is slow.
+    /// Lists the names of the visible resources that have the same type as `self`. Returns an empty list if the request
+    /// fails or is slow.
     async fn existing_names(self, admin: &Admin) -> Vec<String> {
         let names = async {
             Ok::<Vec<String>, SdkError>(match self {
@@ -138,7 +139,11 @@ impl<'a> ResourceName<'a> {
 }
 
 /// Fails if `items` is empty because the organisation does not exist, which suggests a misspelt name.
-pub async fn check_empty_list<T>(admin: &Admin, organisation: &str, items: &[T]) -> Result<(), Failure> {
+pub async fn check_organisation_exists<T>(
+    admin: &Admin,
+    organisation: &str,
+    items: &[T],
+) -> Result<(), Failure> {
     if items.is_empty()
         && !organisation.is_empty()
         && admin.organisation(organisation).await.map_err(to_failure)?.is_none()
@@ -148,7 +153,7 @@ pub async fn check_empty_list<T>(admin: &Admin, organisation: &str, items: &[T])
     Ok(())
 }
 
-/// Builds a not-found error for `name` that suggests similar `existing` names and points to `meridian <command> list`.
+/// Builds a not-found error for `name` that suggests similar `existing_names` and points to `meridian <command> list`.
 pub fn not_found(description: &str, name: &str, existing_names: &[String], command: &str) -> Failure {
     let suggestion = suggest::among(name, existing_names.iter().map(String::as_str));
     let message = format!(
@@ -186,13 +191,13 @@ pub async fn with_suggestions<T>(
     let reason = error.reason();
     let mut failure = to_failure(error);
     for name in names {
-        let kind_matches = match name {
+        let is_missing_resource = match name {
             ResourceName::Tenant(_) => reason == Some(Reason::TenantNotFound),
             ResourceName::Organisation(_) | ResourceName::RateCard(_) => {
                 reason == Some(Reason::BillingNotFound)
             }
         };
-        if !kind_matches || name.as_str().is_empty() || !failure.message.contains(name.as_str()) {
+        if !is_missing_resource || name.as_str().is_empty() || !failure.message.contains(name.as_str()) {
             continue;
         }
         let existing_names = name.existing_names(admin).await;
@@ -212,9 +217,9 @@ mod tests {
 
     #[test]
     fn suggests_upgrade_for_older_node() {
-        let unimplemented =
+        let unimplemented_error =
             SdkError::Foreign { endpoints: "a:1".into(), code: "Unimplemented".into(), message: "no".into() };
-        let failure = to_failure(unimplemented);
+        let failure = to_failure(unimplemented_error);
         assert_eq!(failure.exit, Exit::Rejected);
         assert!(
             failure.message.starts_with("a:1: ") && failure.message.contains("upgrade all nodes"),

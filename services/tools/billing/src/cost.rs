@@ -34,7 +34,7 @@ pub async fn run(args: Args) -> Outcome {
     let dimension =
         if ["org", "organization"].contains(&args.by.as_str()) { "organisation" } else { &args.by };
     let request = v1::GetCostRequest {
-        month: text::month_param(args.month),
+        month: text::format_month_param(args.month),
         by: dimension.to_owned(),
         organisation: args.organisation.unwrap_or_default(),
         page_size: 10_000,
@@ -50,13 +50,13 @@ pub async fn run(args: Args) -> Outcome {
     if args.json {
         output::json(&to_json(dimension, &cost))?;
     } else {
-        output::text(cost_page(dimension, &cost).text())?;
+        output::text(render_cost(dimension, &cost).text())?;
         cost_notes(dimension, &cost).iter().for_each(|note| eprintln!("{}", human::escape(note)));
     }
     Ok(Exit::Ok)
 }
 
-fn cost_page(dimension: &str, cost: &v1::GetCostResponse) -> Page {
+fn render_cost(dimension: &str, cost: &v1::GetCostResponse) -> Page {
     let rows = cost.rows.iter().cloned().map(|row| vec![row.key, row.amount, row.currency]);
     let totals = cost
         .totals
@@ -66,12 +66,12 @@ fn cost_page(dimension: &str, cost: &v1::GetCostResponse) -> Page {
 }
 
 fn cost_notes(dimension: &str, cost: &v1::GetCostResponse) -> Vec<String> {
-    let state = if cost.sealed {
+    let finality_text = if cost.sealed {
         "final, according to the sealed invoices and credit notes"
     } else {
         "provisional, because not all invoices are sealed"
     };
-    let mut notes = vec![format!("{}: {state}", cost.month)];
+    let mut notes = vec![format!("{}: {finality_text}", cost.month)];
     if cost.rows.is_empty() && cost.totals.is_empty() && cost.left_out.is_empty() {
         let hint = "only an organisation's owners and the billing role can see its cost";
         return vec![format!(
@@ -123,14 +123,14 @@ mod tests {
             totals: [("EUR".to_owned(), "10.50".to_owned()), ("JPY".to_owned(), "300".to_owned())].into(),
             ..Default::default()
         };
-        let expected = "\
+        let expected_output = "\
 TEAM      COST  CURRENCY
 web      10.50  EUR
 -          300  JPY
 (total)  10.50  EUR
 (total)    300  JPY
 ";
-        assert_eq!(cost_page("team", &cost).text(), expected);
+        assert_eq!(render_cost("team", &cost).text(), expected_output);
         assert_eq!(cost_notes("team", &cost).len(), 1);
         cost.rows.remove(0);
         assert!(cost_notes("taem", &cost)[1].contains("cannot group the cost by taem"));

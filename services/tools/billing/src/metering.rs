@@ -87,8 +87,11 @@ pub async fn run(command: Command) -> Outcome {
             Ok(Exit::Ok)
         }
         Command::Reconcile(Reconcile { month, json, connection }) => {
-            let report =
-                connection.admin()?.reconciliation(&text::month_param(month)).await.map_err(to_failure)?;
+            let report = connection
+                .admin()?
+                .reconciliation(&text::format_month_param(month))
+                .await
+                .map_err(to_failure)?;
             if json {
                 output::json(&reconciliation_json(&report))
             } else {
@@ -164,14 +167,15 @@ fn format_location(difference: &v1::UsageDifference) -> String {
     let v1::UsageDifference { region, tenant, stream, node, .. } = difference;
     let node = if *node == 0 { String::new() } else { format!("node {node}") };
     let resource = if stream.is_empty() { tenant.clone() } else { format!("{tenant}/{stream}") };
-    let parts: Vec<&str> =
+    let location_parts: Vec<&str> =
         [region, &node, &resource].into_iter().map(String::as_str).filter(|part| !part.is_empty()).collect();
-    parts.join(", ")
+    location_parts.join(", ")
 }
 
 fn render_reconciliation(report: &v1::GetReconciliationResponse) -> Page {
-    let sums = report.sums.iter().cloned();
-    let sums = sums.map(|sum| vec![sum.check, sum.place, sum.left_name, sum.left, sum.right_name, sum.right]);
+    let sum_rows = report.sums.iter().cloned();
+    let sum_rows =
+        sum_rows.map(|sum| vec![sum.check, sum.place, sum.left_name, sum.left, sum.right_name, sum.right]);
     let columns = [
         Text("check"),
         Text("location"),
@@ -180,12 +184,12 @@ fn render_reconciliation(report: &v1::GetReconciliationResponse) -> Page {
         Text("compared with"),
         Number("value"),
     ];
-    let mut page = table::page(&columns, sums);
+    let mut page = table::page(&columns, sum_rows);
     if !report.differences.is_empty() {
         let rows = report.differences.iter().map(|row| {
-            let state = if row.alarm { "ALARM" } else { "explained" };
+            let status_label = if row.alarm { "ALARM" } else { "explained" };
             vec![
-                state.to_owned(),
+                status_label.to_owned(),
                 row.check.clone(),
                 format_time(row.window_ms),
                 format_location(row),
@@ -251,7 +255,7 @@ mod tests {
             sums: Vec::new(),
             differences: vec![explained_difference, unexplained_difference],
         };
-        let expected = "
+        let expected_output = "
 STATE      CHECK     WINDOW                LOCATION         DIFFERENCE
 explained  reports   -                     us, node 2       it was killed
 ALARM      gateways  2024-03-04T12:00:00Z  eu, shop/orders  9 bytes more
@@ -259,7 +263,7 @@ ALARM      gateways  2024-03-04T12:00:00Z  eu, shop/orders  9 bytes more
 2024-03: 1 alarm; 1 difference with a known cause
 ";
         let page = render_reconciliation(&report);
-        assert!(page.text().ends_with(expected), "{}", page.text());
+        assert!(page.text().ends_with(expected_output), "{}", page.text());
         assert_eq!(reconciliation_json(&report)["alarms"], 1);
     }
 

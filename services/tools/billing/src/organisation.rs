@@ -144,7 +144,9 @@ fn parse_tenant_prefix(text: &str) -> Result<(String, String), String> {
         Some((tenant, rest)) if !tenant.is_empty() && !tenant.contains('=') => {
             Ok((tenant.to_owned(), rest.to_owned()))
         }
-        _ => Err(format!("missing tenant in {text:?}: start the value with the tenant's name and a colon (TENANT:)")),
+        _ => Err(format!(
+            "missing tenant in {text:?}: start the value with the tenant's name and a colon (TENANT:)"
+        )),
     }
 }
 
@@ -244,7 +246,7 @@ pub async fn run(command: Command) -> Outcome {
             }
         }
         Command::Describe(Describe { organisation, json, connection }) => {
-            let details = fetch_existing(&connection.admin()?, &organisation).await?;
+            let details = fetch_organisation(&connection.admin()?, &organisation).await?;
             if json {
                 output::json(&to_json(&details))
             } else {
@@ -255,7 +257,7 @@ pub async fn run(command: Command) -> Outcome {
     Ok(Exit::Ok)
 }
 
-async fn fetch_existing(admin: &Admin, name: &str) -> Result<v1::Organisation, Failure> {
+async fn fetch_organisation(admin: &Admin, name: &str) -> Result<v1::Organisation, Failure> {
     match admin.organisation(name).await.map_err(to_failure)? {
         Some(organisation) => Ok(organisation),
         None => Err(ResourceName::Organisation(name).not_found(admin).await),
@@ -264,11 +266,11 @@ async fn fetch_existing(admin: &Admin, name: &str) -> Result<v1::Organisation, F
 
 async fn create(Create { organisation: name, updates, connection }: &Create) -> Result<(), Failure> {
     let admin = connection.admin()?;
-    let desired = updates.apply_to(v1::Organisation { name: name.clone(), ..Default::default() })?;
-    let is_new = match admin.put_organisation(desired, Some(0)).await {
+    let new_organisation = updates.apply_to(v1::Organisation { name: name.clone(), ..Default::default() })?;
+    let is_new = match admin.put_organisation(new_organisation, Some(0)).await {
         Err(error) if error.reason() == Some(Reason::VersionConflict) => {
-            let existing = fetch_existing(&admin, name).await?;
-            if updates.apply_to(existing.clone())? != existing {
+            let existing_organisation = fetch_organisation(&admin, name).await?;
+            if updates.apply_to(existing_organisation.clone())? != existing_organisation {
                 let message = format!(
                     "organisation {name} already exists with different settings; use `meridian \
                      organisation update` to change it"
@@ -290,12 +292,15 @@ async fn update(
     Update { organisation: name, updates, removals, connection }: &Update,
 ) -> Result<(), Failure> {
     let admin = connection.admin()?;
-    let mut existing = fetch_existing(&admin, name).await?;
-    removals.check_items_exist(&existing)?;
+    let mut existing_organisation = fetch_organisation(&admin, name).await?;
+    removals.check_items_exist(&existing_organisation)?;
     let mut attempts = 1;
-    let changed = loop {
-        let version = existing.version;
-        match admin.put_organisation(updates.apply_to(removals.remove_from(existing))?, Some(version)).await {
+    let is_changed = loop {
+        let version = existing_organisation.version;
+        match admin
+            .put_organisation(updates.apply_to(removals.remove_from(existing_organisation))?, Some(version))
+            .await
+        {
             Err(error)
                 if error.reason() == Some(Reason::VersionConflict) && attempts < MAX_UPDATE_ATTEMPTS =>
             {
@@ -303,9 +308,9 @@ async fn update(
             }
             result => break with_suggestions(&admin, updates.referenced_resources(), result).await?.changed,
         }
-        existing = fetch_existing(&admin, name).await?;
+        existing_organisation = fetch_organisation(&admin, name).await?;
     };
-    eprintln!("organisation {name} {}", if changed { "updated" } else { "is unchanged" });
+    eprintln!("organisation {name} {}", if is_changed { "updated" } else { "is unchanged" });
     Ok(())
 }
 
@@ -328,10 +333,10 @@ async fn delete(
 
 fn render_list(organisations: &[v1::Organisation]) -> Page {
     let rows = organisations.iter().map(|row| {
-        let tenants = human::count(row.tenants.len() as u64);
+        let tenant_count_text = human::count(row.tenants.len() as u64);
         vec![
             row.name.clone(),
-            tenants,
+            tenant_count_text,
             row.rate_card.clone(),
             text::format_labels(&row.labels),
             row.display_name.clone(),
@@ -393,10 +398,10 @@ mod tests {
     fn apply_update(original: v1::Organisation, args: &str) -> Result<v1::Organisation, String> {
         let Update { updates, removals, .. } =
             TestCli::parse_from(format!("update acme {args}").split(' ')).update;
-        let updated = removals
+        let updated_organisation = removals
             .check_items_exist(&original)
             .and_then(|()| updates.apply_to(removals.remove_from(original)));
-        updated.map_err(|failure| failure.message)
+        updated_organisation.map_err(|failure| failure.message)
     }
 
     fn sample_organisation() -> v1::Organisation {
@@ -410,7 +415,7 @@ mod tests {
             apply_update(sample_organisation(), "--tenant shop --owner user:ada"),
             Ok(sample_organisation())
         );
-        let updated = to_json(
+        let updated_organisation = to_json(
             &apply_update(
                 sample_organisation(),
                 "--remove-tenant lab --tenant-label shop:project=web --no-rate-card",
@@ -418,11 +423,15 @@ mod tests {
             .unwrap(),
         );
         assert_eq!(
-            updated["tenants"],
+            updated_organisation["tenants"],
             json!([{ "name": "shop", "labels": { "project": "web", "team": "a:b" } }])
         );
         assert_eq!(
-            [&updated["owners"][0], &updated["labels"]["centre"], &updated["rate_card"]],
+            [
+                &updated_organisation["owners"][0],
+                &updated_organisation["labels"]["centre"],
+                &updated_organisation["rate_card"]
+            ],
             ["user:ada", "1", ""]
         );
     }

@@ -138,17 +138,21 @@ fn parse_number(text: &str) -> Result<Limit, String> {
 /// One limit of a quota, with its names and display format.
 pub struct QuotaField {
     /// Field name in the gRPC API and in Terraform.
-    pub name: &'static str,
+    pub api_name: &'static str,
     /// The limit, in the unit that `name` gives. `None` if unlimited.
-    pub value: Option<u64>,
-    flag: &'static str,
+    pub limit: Option<u64>,
+    cli_flag: &'static str,
     formatter: fn(u64) -> String,
 }
 
 /// Returns every limit of `quota`, whether set or not.
-pub fn fields(quota: &v1::Quota) -> [QuotaField; 8] {
-    let new_field =
-        |name, value, flag, formatter: fn(u64) -> String| QuotaField { name, value, flag, formatter };
+pub fn quota_fields(quota: &v1::Quota) -> [QuotaField; 8] {
+    let new_field = |api_name, limit, cli_flag, formatter: fn(u64) -> String| QuotaField {
+        api_name,
+        limit,
+        cli_flag,
+        formatter,
+    };
     let format_byte_rate = |bytes| format!("{}/s", human::bytes(bytes));
     [
         new_field("ingress_bytes_per_second", quota.ingress_bytes_per_second, "ingress", format_byte_rate),
@@ -179,16 +183,16 @@ impl SubjectArgs {
 
 impl Limits {
     fn apply_to(&self, quota: v1::Quota) -> v1::Quota {
-        let merge = |update: Option<Limit>, old_limit| update.map_or(old_limit, |limit| limit.0);
+        let apply_limit_update = |update: Option<Limit>, old_limit| update.map_or(old_limit, |limit| limit.0);
         v1::Quota {
-            ingress_bytes_per_second: merge(self.ingress, quota.ingress_bytes_per_second),
-            egress_bytes_per_second: merge(self.egress, quota.egress_bytes_per_second),
-            requests_per_second: merge(self.requests, quota.requests_per_second),
-            connections: merge(self.connections, quota.connections),
-            streams: merge(self.streams, quota.streams),
-            partitions: merge(self.partitions, quota.partitions),
-            stored_bytes: merge(self.stored, quota.stored_bytes),
-            mirrored_bytes: merge(self.mirrored, quota.mirrored_bytes),
+            ingress_bytes_per_second: apply_limit_update(self.ingress, quota.ingress_bytes_per_second),
+            egress_bytes_per_second: apply_limit_update(self.egress, quota.egress_bytes_per_second),
+            requests_per_second: apply_limit_update(self.requests, quota.requests_per_second),
+            connections: apply_limit_update(self.connections, quota.connections),
+            streams: apply_limit_update(self.streams, quota.streams),
+            partitions: apply_limit_update(self.partitions, quota.partitions),
+            stored_bytes: apply_limit_update(self.stored, quota.stored_bytes),
+            mirrored_bytes: apply_limit_update(self.mirrored, quota.mirrored_bytes),
             ..quota
         }
     }
@@ -198,7 +202,8 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Set(args) => set(&args).await?,
         Command::List(List { tenant, principal, region, json, connection }) => {
-            let admin = region.map_or_else(|| connection.admin(), |region| connection.admin_in(region))?;
+            let admin =
+                region.map_or_else(|| connection.admin(), |region| connection.admin_in_region(region))?;
             let response = fetch_quotas(&admin, &SubjectArgs { tenant, principal }.unlimited_quota()).await?;
             match json {
                 true => response
@@ -216,12 +221,12 @@ pub async fn run(command: Command) -> Outcome {
                     .await
                     .map(|quotas| quotas.quotas)
                     .unwrap_or_default();
-                let names: Vec<String> =
+                let subject_names: Vec<String> =
                     quotas.iter().filter_map(|row| row.quota.as_ref().map(subject_name)).collect();
                 return ignore_not_found.handle_missing(not_found(
                     &format!("quota of {subject}"),
                     &subject,
-                    &names,
+                    &subject_names,
                     "quota",
                 ));
             }
@@ -252,7 +257,7 @@ async fn set(Set { subject, limits, connection }: &Set) -> Result<(), Failure> {
     let existing_quota =
         fetch_quotas(&admin, &unlimited_quota).await?.quotas.into_iter().find_map(|row| row.quota);
     let quota = limits.apply_to(existing_quota.unwrap_or_else(|| unlimited_quota.clone()));
-    let changed = match quota == unlimited_quota {
+    let is_changed = match quota == unlimited_quota {
         true => delete_quota(&admin, &quota).await?,
         false => {
             with_suggestions(
@@ -263,14 +268,14 @@ async fn set(Set { subject, limits, connection }: &Set) -> Result<(), Failure> {
             .await?
         }
     };
-    eprintln!("{}{}", if changed { "" } else { "quota unchanged: " }, describe_limits(&quota));
+    eprintln!("{}{}", if is_changed { "" } else { "quota unchanged: " }, describe_limits(&quota));
     Ok(())
 }
 
 fn describe_limits(quota: &v1::Quota) -> String {
     let format_limit =
-        |field: QuotaField| Some(format!("{} {}", field.flag, (field.formatter)(field.value?)));
-    let limits: Vec<String> = fields(quota).into_iter().filter_map(format_limit).collect();
+        |field: QuotaField| Some(format!("{} {}", field.cli_flag, (field.formatter)(field.limit?)));
+    let limits: Vec<String> = quota_fields(quota).into_iter().filter_map(format_limit).collect();
     let subject = human::escape(&subject_name(quota));
     if limits.is_empty() {
         format!("{subject} has no limits")
@@ -283,11 +288,20 @@ fn render_list(response: &v1::ListQuotasResponse) -> Page {
     let mut rows = Vec::new();
     for status in &response.quotas {
         let Some(quota) = &status.quota else { continue };
-        for (field, used) in fields(quota).into_iter().zip(fields(&status.used.clone().unwrap_or_default())) {
-            let Some(limit) = field.value.map(field.formatter) else { continue };
-            let state = if status.reached.iter().any(|name| name == field.name) { "reached" } else { "" };
-            let used = used.value.map(field.formatter).unwrap_or_default();
-            rows.push(vec![subject_name(quota), field.flag.to_owned(), limit, used, state.to_owned()]);
+        for (field, used) in
+            quota_fields(quota).into_iter().zip(quota_fields(&status.used.clone().unwrap_or_default()))
+        {
+            let Some(limit) = field.limit.map(field.formatter) else { continue };
+            let status_label =
+                if status.reached.iter().any(|name| name == field.api_name) { "reached" } else { "" };
+            let used = used.limit.map(field.formatter).unwrap_or_default();
+            rows.push(vec![
+                subject_name(quota),
+                field.cli_flag.to_owned(),
+                limit,
+                used,
+                status_label.to_owned(),
+            ]);
         }
     }
     let used = format!("used in {}", response.region);
@@ -298,8 +312,8 @@ fn to_json(status: &v1::QuotaStanding, region: &str) -> Value {
     let to_json_map = |quota: &Option<v1::Quota>| -> Map<String, Value> {
         quota
             .iter()
-            .flat_map(fields)
-            .filter_map(|field| Some((field.name.to_owned(), field.value?.into())))
+            .flat_map(quota_fields)
+            .filter_map(|field| Some((field.api_name.to_owned(), field.limit?.into())))
             .collect()
     };
     let v1::Quota { tenant, principal, .. } = status.quota.clone().unwrap_or_default();
@@ -373,11 +387,11 @@ mod tests {
         );
         let response =
             v1::ListQuotasResponse { quotas: vec![status], region: "us".into(), ..Default::default() };
-        let expected = "\
+        let expected_output = "\
 SUBJECT      QUOTA            LIMIT  USED IN US  STATE
 service:etl  egress       2.0 KiB/s   2.0 KiB/s  reached
 service:etl  connections          5           -  -
 ";
-        assert_eq!(render_list(&response).text(), expected);
+        assert_eq!(render_list(&response).text(), expected_output);
     }
 }

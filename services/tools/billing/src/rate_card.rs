@@ -132,13 +132,13 @@ pub async fn run(command: Command) -> Outcome {
 
 /// Reads a rate card file and returns its text and the parsed card.
 fn read_card(file: &Path) -> Result<(String, Card), Failure> {
-    let text =
+    let card_source =
         if file == Path::new("-") { read_text(io::stdin()) } else { File::open(file).and_then(read_text) };
     let input_error =
         |reason: String| Failure::input(human::escape_lines(&format!("{}: {reason}", file.display())));
-    let text = text.map_err(|error| input_error(error.to_string()))?;
-    let card = Card::parse(&text).map_err(|error| input_error(error.to_string()))?;
-    Ok((text, card))
+    let card_source = card_source.map_err(|error| input_error(error.to_string()))?;
+    let card = Card::parse(&card_source).map_err(|error| input_error(error.to_string()))?;
+    Ok((card_source, card))
 }
 
 fn read_text(file: impl Read) -> io::Result<String> {
@@ -150,7 +150,7 @@ fn read_text(file: impl Read) -> io::Result<String> {
 }
 
 fn validate_files(files: &[PathBuf]) -> Outcome {
-    let mut exit = Exit::Ok;
+    let mut exit_code = Exit::Ok;
     for file in files {
         match read_card(file) {
             Ok((_, card)) => {
@@ -158,11 +158,11 @@ fn validate_files(files: &[PathBuf]) -> Outcome {
             }
             Err(error) => {
                 eprintln!("meridian: {}", error.message);
-                exit = error.exit;
+                exit_code = error.exit;
             }
         }
     }
-    Ok(exit)
+    Ok(exit_code)
 }
 
 async fn apply(Apply { card: name, file, dry_run, connection }: &Apply) -> Result<(), Failure> {

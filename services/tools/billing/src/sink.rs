@@ -74,13 +74,13 @@ async fn export(sinks: &SinkArgs, once: bool) -> Outcome {
     let (config, client) = (Config::read(&sinks.config).map_err(to_failure)?, sinks.client()?);
     let signals = Signals::listen()?;
     let run_options = RunOptions { run_once_timeout: once.then_some(sinks.timeout), ..RunOptions::default() };
-    let failures = tokio::select! {
-        failures = Box::pin(meridian_sinks::run(&config, &client, run_options, &log_sink_event)) => failures.map_err(to_failure)?,
+    let sink_failures = tokio::select! {
+        sink_failures = Box::pin(meridian_sinks::run(&config, &client, run_options, &log_sink_event)) => sink_failures.map_err(to_failure)?,
         // Without `--once`, a signal is the normal way to stop and is not a failure.
         exit = signals.wait() => return Ok(if once { exit } else { Exit::Ok }),
     };
     let mut exit = print_status(&meridian_sinks::read_statuses(&config, None).map_err(to_failure)?, false)?;
-    for (sink, error) in failures {
+    for (sink, error) in sink_failures {
         let failure = to_failure(error);
         eprintln!(
             "meridian: sink {sink} did not finish (the next run resumes from the same position): {}",
@@ -92,8 +92,10 @@ async fn export(sinks: &SinkArgs, once: bool) -> Outcome {
 }
 
 fn log_sink_event(sink: &str, event: SinkEvent) {
-    let text = match event {
-        SinkEvent::Failed { reason, retry_in } => format!("{reason}; retrying in {}", human::time(retry_in)),
+    let event_description = match event {
+        SinkEvent::Failed { reason, retry_in } => {
+            format!("{reason}; retrying in {}", human::format_duration(retry_in))
+        }
         SinkEvent::Recovered => "recovered".to_owned(),
         SinkEvent::SetAside { records, first_id, reason } => {
             format!(
@@ -102,9 +104,9 @@ fn log_sink_event(sink: &str, event: SinkEvent) {
                 human::pluralise(records as u64, "record")
             )
         }
-        SinkEvent::Note(note) => note,
+        SinkEvent::Notice(note) => note,
     };
-    eprintln!("meridian: sink {sink}: {}", escape(&text));
+    eprintln!("meridian: sink {sink}: {}", escape(&event_description));
 }
 
 async fn test_sinks(sinks: &SinkArgs) -> Outcome {
@@ -157,9 +159,12 @@ fn print_status(statuses: &[SinkStatus], json: bool) -> Outcome {
             .through
             .map(|exported_through| timestamp::format_utc(exported_through.0))
             .unwrap_or_default();
-        let lag = sink.frames_behind.map(human::count).unwrap_or_default();
-        let counts = [sink.sent, sink.passed_over, sink.set_aside].map(human::count);
-        [sink.name.clone(), sink.kind.clone(), exported_through, lag].into_iter().chain(counts).collect()
+        let frames_behind_text = sink.frames_behind.map(human::count).unwrap_or_default();
+        let record_count_cells = [sink.sent, sink.passed_over, sink.set_aside].map(human::count);
+        [sink.name.clone(), sink.kind.clone(), exported_through, frames_behind_text]
+            .into_iter()
+            .chain(record_count_cells)
+            .collect()
     });
     let mut page = table::page(&columns, rows);
     for SinkStatus { name, trouble: error, set_aside, refused_file, .. } in statuses {

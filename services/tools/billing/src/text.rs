@@ -29,7 +29,7 @@ fn parse_month_relative(text: &str, this_month: Month) -> Result<Month, String> 
 }
 
 /// Formats a month for a request. `None` becomes an empty string, which selects the current month by the node's clock.
-pub fn month_param(month: Option<Month>) -> String {
+pub fn format_month_param(month: Option<Month>) -> String {
     month.map(|month| month.to_string()).unwrap_or_default()
 }
 
@@ -47,15 +47,15 @@ pub fn format_labels(labels: &Labels) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Builds the error for removing an item that does not exist, with suggestions from `names`.
+/// Builds the error for removing an item that does not exist, with suggestions from `known_names`.
 pub fn unknown_item_error<'a>(
-    kind: &str,
+    item_kind: &str,
     name: &str,
-    names: impl IntoIterator<Item = &'a String>,
+    known_names: impl IntoIterator<Item = &'a String>,
 ) -> Failure {
-    let suggestion = suggest::among(name, names.into_iter().map(String::as_str));
+    let suggestion = suggest::among(name, known_names.into_iter().map(String::as_str));
     Failure::input(meridian_terminal::human::escape(&format!(
-        "cannot change or remove {kind} {name}: not found{suggestion}; nothing was changed"
+        "cannot change or remove {item_kind} {name}: not found{suggestion}; nothing was changed"
     )))
 }
 

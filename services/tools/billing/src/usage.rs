@@ -16,14 +16,14 @@ use super::text;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    query: Query,
+    query: UsageQuery,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
 
 /// Filters and output options of a usage report.
 #[derive(Debug, clap::Args)]
-pub struct Query {
+pub struct UsageQuery {
     /// Comma-separated dimensions to group by. `day` cannot be combined with `stream` or `principal`.
     #[arg(
         long,
@@ -78,10 +78,10 @@ impl Dimension {
     }
 }
 
-impl Query {
+impl UsageQuery {
     fn to_request(&self) -> v1::GetUsageRequest {
         v1::GetUsageRequest {
-            month: text::month_param(self.month),
+            month: text::format_month_param(self.month),
             by: self.by.iter().map(|dimension| dimension.as_str().to_owned()).collect(),
             organisation: self.organisation.clone().unwrap_or_default(),
             tenant: self.tenant.clone().unwrap_or_default(),
@@ -134,15 +134,16 @@ pub async fn run(args: Args) -> Outcome {
     args.query.print(&usage)
 }
 
-fn quantity(row: &v1::UsageRow, meter: Meter) -> &str {
+fn meter_quantity(row: &v1::UsageRow, meter: Meter) -> &str {
     row.counted.get(meter.as_str()).map_or("0", String::as_str)
 }
 
 fn render_usage(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Page {
-    let meters = Meter::ALL.map(|meter| Number(meter.as_str()));
-    let columns: Vec<Column<'_>> = dimensions.iter().copied().map(Text).chain(meters).collect();
+    let meter_columns = Meter::ALL.map(|meter| Number(meter.as_str()));
+    let columns: Vec<Column<'_>> = dimensions.iter().copied().map(Text).chain(meter_columns).collect();
     let rows = usage.rows.iter().map(|row| {
-        let quantities = Meter::ALL.map(|meter| text::format_quantity(meter.as_str(), quantity(row, meter)));
+        let quantities =
+            Meter::ALL.map(|meter| text::format_quantity(meter.as_str(), meter_quantity(row, meter)));
         row.keys.iter().cloned().chain(quantities).collect()
     });
     let mut page = table::page(&columns, rows);
@@ -193,9 +194,10 @@ fn finality_note(usage: &v1::GetUsageResponse) -> String {
 
 fn to_json(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Value {
     let rows = usage.rows.iter().map(|row| {
-        let keys = dimensions.iter().copied().zip(row.keys.iter().map(String::as_str));
-        let quantities = Meter::ALL.map(|meter| (meter.as_str(), quantity(row, meter)));
-        keys.chain(quantities)
+        let dimension_values = dimensions.iter().copied().zip(row.keys.iter().map(String::as_str));
+        let quantities = Meter::ALL.map(|meter| (meter.as_str(), meter_quantity(row, meter)));
+        dimension_values
+            .chain(quantities)
             .map(|(name, value)| (name.to_owned(), Value::from(value)))
             .collect::<Map<_, _>>()
     });
@@ -216,9 +218,13 @@ mod tests {
     use super::*;
 
     fn sample_usage() -> v1::GetUsageResponse {
-        let counted = [("ingress", "1536"), ("requests", "340282366920938463463374607431768211455")];
-        let counted = counted.map(|(meter, counted)| (meter.to_owned(), counted.to_owned())).into();
-        let rows = vec![v1::UsageRow { keys: vec!["shop".into(), String::new()], counted }];
+        let quantities_by_meter =
+            [("ingress", "1536"), ("requests", "340282366920938463463374607431768211455")];
+        let quantities_by_meter = quantities_by_meter
+            .map(|(meter, quantities_by_meter)| (meter.to_owned(), quantities_by_meter.to_owned()))
+            .into();
+        let rows =
+            vec![v1::UsageRow { keys: vec!["shop".into(), String::new()], counted: quantities_by_meter }];
         v1::GetUsageResponse { month: "2024-03".into(), rows, ..Default::default() }
     }
 
@@ -235,10 +241,10 @@ mod tests {
 
     #[test]
     fn notes_which_usage_may_still_increase() {
-        let note =
+        let note_when_sealed_through =
             |sealed_through_ms| finality_note(&v1::GetUsageResponse { sealed_through_ms, ..sample_usage() });
-        assert!(note(0).contains("no usage window"));
-        assert!(note(1_709_553_600_000).contains("sealed through 2024-03-04T12:00:00Z"));
-        assert!(note(1_711_929_600_000).contains("all usage windows"));
+        assert!(note_when_sealed_through(0).contains("no usage window"));
+        assert!(note_when_sealed_through(1_709_553_600_000).contains("sealed through 2024-03-04T12:00:00Z"));
+        assert!(note_when_sealed_through(1_711_929_600_000).contains("all usage windows"));
     }
 }

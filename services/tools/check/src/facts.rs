@@ -31,7 +31,7 @@ pub struct RegionFacts {
 /// A node and its diagnostic report.
 pub struct NodeFacts {
     /// The node's entry in its region's topology.
-    pub info: Node,
+    pub topology_entry: Node,
     /// The node's diagnostics, or the reason that they are missing.
     pub report: Result<NodeReport, NoReportReason>,
 }
@@ -70,7 +70,7 @@ pub struct NodeReport {
     /// `None` if this version of the CLI does not recognise all of the node's settings.
     pub settings: Option<NodeConfig>,
     /// The difference between the node's clock and the CLI's clock, if it was measured.
-    pub clock: Option<ClockReading>,
+    pub clock_reading: Option<ClockReading>,
 }
 
 /// The difference between a node's clock and the clock of the machine that runs the CLI.
@@ -103,7 +103,7 @@ impl NodeFacts {
     }
 
     /// Returns the reported state of the node's process and machine.
-    pub fn condition(&self) -> Option<&NodeCondition> {
+    pub fn runtime_condition(&self) -> Option<&NodeCondition> {
         self.report()?.response.condition.as_ref()
     }
 
@@ -113,14 +113,14 @@ impl NodeFacts {
 
     /// Returns whether the node has joined and is not draining.
     pub fn is_in_service(&self) -> bool {
-        self.info.joined != Some(false) && self.info.draining != Some(true)
+        self.topology_entry.joined != Some(false) && self.topology_entry.draining != Some(true)
     }
 }
 
 impl ClusterFacts {
     /// Returns the nodes of `region` that have joined and are not draining.
     pub fn nodes_in_service<'a>(&'a self, region: &'a str) -> impl Iterator<Item = &'a NodeFacts> {
-        self.nodes.iter().filter(move |node| node.info.region == region && node.is_in_service())
+        self.nodes.iter().filter(move |node| node.topology_entry.region == region && node.is_in_service())
     }
 
     /// Returns the topology and shards that the region reported, or `None` if it is unreachable.
@@ -130,8 +130,8 @@ impl ClusterFacts {
 
     /// Returns whether the overview lists the region as reachable.
     pub fn is_reachable(&self, name: &str) -> bool {
-        let has_name = |region: &&WorldRegion| region.name == name;
-        self.overview.regions.iter().find(has_name).is_some_and(|region| region.unreachable.is_empty())
+        let matches_name = |region: &&WorldRegion| region.name == name;
+        self.overview.regions.iter().find(matches_name).is_some_and(|region| region.unreachable.is_empty())
     }
 }
 

@@ -80,21 +80,21 @@ async fn query_node(
     node: &WorldNode,
     request: GetNodeRequest,
 ) -> NodeFacts {
-    let info = node.node.clone().unwrap_or_default();
+    let topology_entry = node.node.clone().unwrap_or_default();
     let report = if !region.unreachable.is_empty() {
         Err(NoReportReason::RegionUnreachable)
-    } else if info.joined == Some(false) {
+    } else if topology_entry.joined == Some(false) {
         Err(NoReportReason::NotJoined)
-    } else if info.live == Some(false) {
+    } else if topology_entry.live == Some(false) {
         Err(NoReportReason::Dead)
     } else {
-        fetch_report(&admin.at([NodeId(info.id)]), request).await
+        fetch_report(&admin.at([NodeId(topology_entry.id)]), request).await
     };
-    NodeFacts { info, report }
+    NodeFacts { topology_entry, report }
 }
 
 async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeReport, NoReportReason> {
-    let (response, mut clock) =
+    let (response, mut clock_reading) =
         fetch_diagnostics(admin, request).await.map_err(|error| match is_unimplemented(&error) {
             true => NoReportReason::OldVersion,
             false => NoReportReason::RequestFailed(error.to_string()),
@@ -102,15 +102,21 @@ async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeRepo
     // Measure the clock again if needed, because the first request may have waited for a connection, which inflates
     // the uncertainty.
     for _ in 0..MAX_CLOCK_RETRIES {
-        if clock.is_none_or(|clock| clock.uncertainty_ms <= MAX_CLOCK_UNCERTAINTY_MS) {
+        if clock_reading.is_none_or(|clock_reading| clock_reading.uncertainty_ms <= MAX_CLOCK_UNCERTAINTY_MS)
+        {
             break;
         }
-        let retry_reading =
-            fetch_diagnostics(admin, GetNodeRequest::default()).await.ok().and_then(|(_, clock)| clock);
-        clock = clock.into_iter().chain(retry_reading).min_by_key(|clock| clock.uncertainty_ms);
+        let retry_reading = fetch_diagnostics(admin, GetNodeRequest::default())
+            .await
+            .ok()
+            .and_then(|(_, clock_reading)| clock_reading);
+        clock_reading = clock_reading
+            .into_iter()
+            .chain(retry_reading)
+            .min_by_key(|clock_reading| clock_reading.uncertainty_ms);
     }
     Ok(NodeReport {
-        clock,
+        clock_reading,
         settings: NodeConfig::parse(Path::new("node.toml"), &response.configuration).ok(),
         response,
     })

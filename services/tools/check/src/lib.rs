@@ -60,8 +60,8 @@ impl Report {
     }
 
     /// Formats the report as text. With `show_passed`, passed checks are included.
-    pub fn text(&self, names: &NodeNames, show_passed: bool) -> String {
-        page::render(&self.findings, names, show_passed)
+    pub fn render_text(&self, node_names: &NodeNames, show_passed: bool) -> String {
+        page::render(&self.findings, node_names, show_passed)
     }
 }
 
@@ -71,7 +71,7 @@ pub async fn run(args: Args) -> Outcome {
     if args.json {
         output::json(&report)?;
     } else {
-        output::text(&report.text(&facts.node_names, args.all))?;
+        output::text(&report.render_text(&facts.node_names, args.all))?;
     }
     Ok(if report.verdict == Verdict::Problem { Exit::CheckFailed } else { Exit::Ok })
 }

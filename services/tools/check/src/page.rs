@@ -20,14 +20,16 @@ pub fn render(findings: &[Finding], names: &NodeNames, show_passed: bool) -> Str
         .chunk_by(|previous, next| (previous.verdict, &previous.advice) == (next.verdict, &next.advice))
     {
         group.iter().for_each(|finding| page += &format_finding(finding, names));
-        if let Some(Finding { advice, manual, .. }) = group.first().filter(|first| !first.advice.is_empty()) {
-            let manual = manual.map(|manual| format!(" ({manual})")).unwrap_or_default();
-            page += &format!("{:LABEL_WIDTH$}{advice}{manual}\n", "");
+        if let Some(Finding { advice, manual: manual_link, .. }) =
+            group.first().filter(|first| !first.advice.is_empty())
+        {
+            let manual_link = manual_link.map(|manual_link| format!(" ({manual_link})")).unwrap_or_default();
+            page += &format!("{:LABEL_WIDTH$}{advice}{manual_link}\n", "");
         }
     }
-    let passed_names = passed_checks(findings);
-    if !show_passed && !passed_names.is_empty() {
-        page += &format!("{:<LABEL_WIDTH$}{}\n", "fine", passed_names.join(", "));
+    let passed_check_names = passed_checks(findings);
+    if !show_passed && !passed_check_names.is_empty() {
+        page += &format!("{:<LABEL_WIDTH$}{}\n", "fine", passed_check_names.join(", "));
     }
     page + &format_summary(findings) + "\n"
 }
@@ -48,10 +50,10 @@ fn format_finding(finding: &Finding, names: &NodeNames) -> String {
 
 /// Returns the names of the checks that ran without a warning or problem.
 fn passed_checks(findings: &[Finding]) -> Vec<String> {
-    let findings_of = |check: Check| findings.iter().filter(move |finding| finding.check == check);
+    let findings_of_check = |check: Check| findings.iter().filter(move |finding| finding.check == check);
     let has_passed = |check: &Check| {
-        findings_of(*check).next().is_some()
-            && findings_of(*check).all(|finding| finding.verdict == Verdict::Ok)
+        findings_of_check(*check).next().is_some()
+            && findings_of_check(*check).all(|finding| finding.verdict == Verdict::Ok)
     };
     Check::value_variants().iter().copied().filter(has_passed).map(check_name).collect()
 }
@@ -62,8 +64,9 @@ fn check_name(check: Check) -> String {
 }
 
 fn format_summary(findings: &[Finding]) -> String {
-    let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count() as u64;
-    match (count(Verdict::Problem), count(Verdict::Warning)) {
+    let count_with_verdict =
+        |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count() as u64;
+    match (count_with_verdict(Verdict::Problem), count_with_verdict(Verdict::Warning)) {
         (0, 0) => "no problems or warnings".to_owned(),
         (0, warnings) => format!("{}, no problems", human::pluralise(warnings, "warning")),
         (problems, 0) => human::pluralise(problems, "problem"),

@@ -32,22 +32,24 @@ pub fn update<T>(
     let path = path(env_var)
         .ok_or_else(|| Failure::input("cannot locate the contexts file: set HOME or XDG_CONFIG_HOME"))?;
     private_file::create_parent_dir(&path)?;
-    let file_error = |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
+    let to_file_error =
+        |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
     // Lock the configuration directory until this function returns.
-    let lock = File::open(path.parent().unwrap_or(Path::new("."))).map_err(|error| file_error(&error))?;
-    lock.lock().map_err(|error| file_error(&error))?;
-    let (original_contexts, text) = load_from(&path)?;
+    let config_dir_lock =
+        File::open(path.parent().unwrap_or(Path::new("."))).map_err(|error| to_file_error(&error))?;
+    config_dir_lock.lock().map_err(|error| to_file_error(&error))?;
+    let (original_contexts, file_text) = load_from(&path)?;
     let mut contexts = original_contexts.clone();
     let result = apply(&mut contexts)?;
     if contexts != original_contexts {
-        let edited_text =
-            edit::apply_changes(&text, &original_contexts, &contexts).map_err(|error| file_error(&error))?;
+        let edited_text = edit::apply_changes(&file_text, &original_contexts, &contexts)
+            .map_err(|error| to_file_error(&error))?;
         // Keep the edited text only if it parses to the intended contexts. Otherwise rewrite the whole file.
-        let text = match parse(&edited_text) {
+        let file_text = match parse(&edited_text) {
             Ok(parsed_contexts) if parsed_contexts == contexts => edited_text,
-            _ => toml::to_string_pretty(&contexts).map_err(|error| file_error(&error))?,
+            _ => toml::to_string_pretty(&contexts).map_err(|error| to_file_error(&error))?,
         };
-        private_file::replace(&resolve_symlinks(&path), &text)?;
+        private_file::replace(&resolve_symlinks(&path), &file_text)?;
     }
     Ok(result)
 }

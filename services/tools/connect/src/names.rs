@@ -36,14 +36,15 @@ impl NodeNames {
     pub fn new(file: Option<&ClusterFile>, nodes: &[v1::Node]) -> Self {
         let mut names: BTreeMap<u32, Option<String>> =
             nodes.iter().map(|node| (node.id, unique_host_name(node, nodes))).collect();
-        for node in nodes.iter().filter(|node| !is_local(&node.endpoint)) {
+        for node in nodes.iter().filter(|node| !is_loopback_endpoint(&node.endpoint)) {
             let name = Some(format!("{}-{}", node.region, node.id));
             if names[&node.id].is_none() && !names.values().any(|existing| *existing == name) {
                 names.insert(node.id, name);
             }
         }
-        let entries = file.into_iter().flat_map(|file| &file.regions).flat_map(|region| &region.nodes);
-        for (id, name) in entries.filter_map(|node| Some((node.id?, node.name.clone()?))) {
+        let cluster_file_nodes =
+            file.into_iter().flat_map(|file| &file.regions).flat_map(|region| &region.nodes);
+        for (id, name) in cluster_file_nodes.filter_map(|node| Some((node.id?, node.name.clone()?))) {
             names.insert(id, Some(name));
         }
         Self(names)
@@ -78,8 +79,8 @@ impl NodeNames {
             NodeArg::Id(id) => return Ok(*id),
             NodeArg::Name(name) => name,
         };
-        let mut matches = self.0.iter().filter(|(_, candidate)| candidate.as_ref() == Some(name));
-        match (matches.next(), matches.next()) {
+        let mut matching_nodes = self.0.iter().filter(|(_, candidate)| candidate.as_ref() == Some(name));
+        match (matching_nodes.next(), matching_nodes.next()) {
             (Some((id, _)), None) => Ok(NodeId(*id)),
             (Some(_), Some(_)) => Err(Failure::input(format!(
                 "several nodes are named {name:?}; specify one by its ID: {}",
@@ -100,7 +101,7 @@ impl NodeNames {
 fn unique_host_name(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
     let full_host = host_name(&node.endpoint)?;
     let short_host = full_host.split('.').next().unwrap_or(full_host);
-    let is_unique = |name: &str, shorten: fn(&str) -> &str| {
+    let is_unique_host_name = |name: &str, shorten: fn(&str) -> &str| {
         nodes
             .iter()
             .filter_map(|other| host_name(&other.endpoint))
@@ -108,9 +109,9 @@ fn unique_host_name(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
             .count()
             == 1
     };
-    let name = if is_unique(short_host, |host| host.split('.').next().unwrap_or(host)) {
+    let name = if is_unique_host_name(short_host, |host| host.split('.').next().unwrap_or(host)) {
         short_host
-    } else if is_unique(full_host, |host| host) {
+    } else if is_unique_host_name(full_host, |host| host) {
         full_host
     } else {
         return None;
@@ -126,7 +127,7 @@ fn host_name(endpoint: &str) -> Option<&str> {
 }
 
 /// Returns whether the endpoint is a loopback address, as the nodes of `meridian dev` use.
-pub fn is_local(endpoint: &str) -> bool {
+pub fn is_loopback_endpoint(endpoint: &str) -> bool {
     let host = host_or_address(endpoint);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }

@@ -156,11 +156,15 @@ impl Target {
             let option_index = command_words.iter().rposition(|word| {
                 word.strip_prefix(option).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
             })?;
-            let inline_value = command_words[option_index].split_once('=').map(|(_, inline_value)| inline_value.to_owned());
-            inline_value.or_else(|| command_words.get(option_index + 1).cloned()).filter(|inline_value| !inline_value.is_empty())
+            let inline_value =
+                command_words[option_index].split_once('=').map(|(_, inline_value)| inline_value.to_owned());
+            inline_value
+                .or_else(|| command_words.get(option_index + 1).cloned())
+                .filter(|inline_value| !inline_value.is_empty())
         };
         let find_path_option = |option| find_option_value(option).map(PathBuf::from);
-        let endpoint = find_option_value("--endpoint").map(|list| list.split(',').map(str::to_owned).collect());
+        let endpoint =
+            find_option_value("--endpoint").map(|list| list.split(',').map(str::to_owned).collect());
         let options = ConnectionOptions {
             cluster: find_path_option("--cluster"),
             region: None,
@@ -327,20 +331,28 @@ async fn discover_regions(client: Client) -> Result<(Admin, Vec<(String, Vec<Nod
     });
     let regions: Vec<_> = regions.collect();
     match regions.iter().find(|(_, nodes)| nodes.is_empty()) {
-        Some((name, _)) => {
-            Err(Failure::input(format!("cannot connect to region {name}: the cluster reports no nodes in that region; use --cluster")))
-        }
+        Some((name, _)) => Err(Failure::input(format!(
+            "cannot connect to region {name}: the cluster reports no nodes in that region; use --cluster"
+        ))),
         None => Ok((admin, regions)),
     }
 }
 
-fn client(settings: &ResolvedSettings, endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
+fn client(
+    settings: &ResolvedSettings,
+    endpoints: Vec<String>,
+    retry_for: Duration,
+) -> Result<Client, Failure> {
     connect(settings, endpoints, ClientOptions { retry_for, ..ClientOptions::default() })
 }
 
 /// Creates a client that prints a notice on stderr when its nodes stop responding, so that users notice a wrong address
 /// promptly. The client keeps retrying, so that scripts survive a node restart.
-fn connect(settings: &ResolvedSettings, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
+fn connect(
+    settings: &ResolvedSettings,
+    endpoints: Vec<String>,
+    options: ClientOptions,
+) -> Result<Client, Failure> {
     if let Some(name) = &settings.ignored_context {
         set_auth_advice(format!(
             "the credentials and CA of context {name} were not used, because you specified the cluster \

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_files::{ReadAccess, replace};
+use meridian_files::{ReadAccess, replace_atomically};
 use meridian_types::{NodeId, RegionName};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -55,8 +55,8 @@ impl ClusterFile {
     /// # Errors
     /// The file cannot be written.
     pub fn write(&self, path: &Path) -> Result<(), DevError> {
-        let text = serde_json::to_vec_pretty(self).map_err(|e| io_error(path)(e.into()))?;
-        replace(path, &text, ReadAccess::SystemDefault).map_err(io_error(path))
+        let json_bytes = serde_json::to_vec_pretty(self).map_err(|e| io_error(path)(e.into()))?;
+        replace_atomically(path, &json_bytes, ReadAccess::SystemDefault).map_err(io_error(path))
     }
 
     /// Reads and parses the file.
@@ -79,8 +79,8 @@ impl ClusterFile {
 #[derive(Debug)]
 pub(super) struct ClusterFileWriter {
     path: PathBuf,
-    /// The file's contents, and whether `publish` has been called. Until then nothing is written, because the file
-    /// signals that the cluster is up.
+    /// The file's contents, and whether `publish` has been called. Nothing is written before `publish`, because the
+    /// file's presence signals that the cluster is up.
     inner: Mutex<(ClusterFile, bool)>,
     events: mpsc::UnboundedSender<DevEvent>,
 }

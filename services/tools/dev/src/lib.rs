@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 pub use cluster_file::{ClusterFile, ClusterNode, ClusterRegion};
 pub use error::DevError;
 pub use local_cluster::LocalCluster;
-pub use plan::{Plan, PlannedNode, PlannedRegion};
+pub use plan::{ClusterPlan, PlannedNode, PlannedRegion};
 
 /// Options of `meridian dev`. A `None` field takes its value from the existing cluster, or the default for a new one.
 #[derive(Clone, Debug)]

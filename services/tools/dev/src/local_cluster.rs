@@ -14,9 +14,9 @@ use tokio::task::JoinHandle;
 use super::cluster_file::ClusterFileWriter;
 use super::error::io_error;
 use super::plan::PreparedCluster;
-use super::supervisor::{NodeCommand, NodeSupervisor, State, read_log_tail};
+use super::supervisor::{NodeCommand, NodeSupervisor, SupervisedNodeState, read_log_tail};
 use super::{
-    ClusterFile, ClusterNode, ClusterRegion, DevError, DevEvent, DevOptions, Launcher, Plan, security,
+    ClusterFile, ClusterNode, ClusterPlan, ClusterRegion, DevError, DevEvent, DevOptions, Launcher, security,
 };
 
 const LOCK_FILE: &str = "dev.lock";
@@ -28,7 +28,7 @@ const OWNER_KEY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct LocalCluster {
     dir: PathBuf,
-    plan: Plan,
+    plan: ClusterPlan,
     node_handles: Vec<NodeHandle>,
     cluster_file: Arc<ClusterFileWriter>,
     _lock: DirLock,
@@ -37,7 +37,7 @@ pub struct LocalCluster {
 #[derive(Debug)]
 struct NodeHandle {
     commands: mpsc::UnboundedSender<NodeCommand>,
-    state: watch::Receiver<State>,
+    state: watch::Receiver<SupervisedNodeState>,
     task: JoinHandle<()>,
     is_founder: bool,
 }
@@ -58,10 +58,10 @@ impl LocalCluster {
         std::fs::create_dir_all(&options.cluster_dir).map_err(io_error(&options.cluster_dir))?;
         // Paths in `cluster.json` and in child process arguments must work from any directory.
         let dir = options.cluster_dir.canonicalize().map_err(io_error(&options.cluster_dir))?;
-        let lock = DirLock::acquire(&dir, LOCK_FILE)?;
+        let dir_lock = DirLock::acquire(&dir, LOCK_FILE)?;
         let options = DevOptions { cluster_dir: dir.clone(), ..options };
         let PreparedCluster { plan, configs, recreated_ca_path } =
-            Plan::load_or_create(&options)?.prepare(&dir)?;
+            ClusterPlan::load_or_create(&options)?.prepare(&dir)?;
 
         let warnings =
             plan.two_node_regions().map(|region| DevEvent::NoFaultTolerance { region: region.clone() });
@@ -86,7 +86,7 @@ impl LocalCluster {
         for (node, config) in plan.nodes.iter().zip(configs) {
             let is_founder = config.is_founder();
             let (commands, inbox) = mpsc::unbounded_channel();
-            let (state, state_receiver) = watch::channel(State::Starting);
+            let (state, state_receiver) = watch::channel(SupervisedNodeState::Starting);
             let supervisor = NodeSupervisor {
                 node: node.clone(),
                 cluster_dir: dir.clone(),
@@ -107,7 +107,7 @@ impl LocalCluster {
                 is_founder,
             });
         }
-        let cluster = Self { dir, plan, node_handles, cluster_file, _lock: lock };
+        let cluster = Self { dir, plan, node_handles, cluster_file, _lock: dir_lock };
         let ready_result = cluster.wait_for_founders(&options).await;
         if let (Ok(()), Some(node)) = (&ready_result, owner_key_node) {
             wait_for_owner_key(&node, options.ready_timeout).await;
@@ -138,15 +138,15 @@ impl LocalCluster {
     pub async fn wait_ready(&self, name: &str, timeout: Duration) -> Result<(), DevError> {
         let mut state = self.node_handle(name)?.state.clone();
         let node = name.to_owned();
-        let current_state = state.wait_for(|state| *state != State::Starting).await;
-        let current_state = current_state.map(|s| s.clone()).unwrap_or(State::Stopped);
+        let current_state = state.wait_for(|state| *state != SupervisedNodeState::Starting).await;
+        let current_state = current_state.map(|s| s.clone()).unwrap_or(SupervisedNodeState::Stopped);
         match current_state {
-            State::Ready | State::Removed => Ok(()),
-            State::Dead(reason, log_tail) => Err(DevError::Died { node, reason, log_tail }),
-            State::Stopped => {
+            SupervisedNodeState::Ready | SupervisedNodeState::Removed => Ok(()),
+            SupervisedNodeState::Dead(reason, log_tail) => Err(DevError::Died { node, reason, log_tail }),
+            SupervisedNodeState::Stopped => {
                 Err(DevError::Died { node, reason: "it was stopped".into(), log_tail: String::new() })
             }
-            State::Starting | State::NotReady => {
+            SupervisedNodeState::Starting | SupervisedNodeState::NotReady => {
                 let log_tail = self.log_tail(name);
                 Err(DevError::NotReady { node, after: timeout, log_tail })
             }
@@ -157,7 +157,7 @@ impl LocalCluster {
         &self.dir
     }
 
-    pub fn plan(&self) -> &Plan {
+    pub fn plan(&self) -> &ClusterPlan {
         &self.plan
     }
 
@@ -192,14 +192,14 @@ impl LocalCluster {
 
     /// Stops all nodes. Each may drain for 10 s before it is killed.
     pub async fn stop(self) {
-        let mut replies = Vec::new();
+        let mut stop_reply_receivers = Vec::new();
         for handle in &self.node_handles {
             let (reply, stop_reply) = oneshot::channel();
             if handle.commands.send(NodeCommand::Stop(reply)).is_ok() {
-                replies.push(stop_reply);
+                stop_reply_receivers.push(stop_reply);
             }
         }
-        for stop_reply in replies {
+        for stop_reply in stop_reply_receivers {
             let _ = stop_reply.await;
         }
         for handle in self.node_handles {
@@ -212,9 +212,9 @@ impl LocalCluster {
     }
 
     fn node_handle(&self, name: &str) -> Result<&NodeHandle, DevError> {
-        let index = self.plan.nodes.iter().position(|node| node.name == name);
-        index
-            .and_then(|index| self.node_handles.get(index))
+        let node_index = self.plan.nodes.iter().position(|node| node.name == name);
+        node_index
+            .and_then(|node_index| self.node_handles.get(node_index))
             .ok_or_else(|| DevError::NoSuchNode(name.to_owned()))
     }
 
@@ -235,7 +235,7 @@ async fn wait_for_owner_key(node: &NodeConfig, timeout: Duration) {
     let _ = tokio::time::timeout(timeout, wait_for_registration).await;
 }
 
-fn build_cluster_file(plan: &Plan, dir: &Path) -> ClusterFile {
+fn build_cluster_file(plan: &ClusterPlan, dir: &Path) -> ClusterFile {
     let regions = plan.regions.iter().map(|region| ClusterRegion {
         name: region.name.clone(),
         nodes: plan

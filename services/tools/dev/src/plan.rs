@@ -205,7 +205,8 @@ impl ClusterPlan {
                 let assigned_ports: Vec<u16> =
                     self.nodes.iter().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
                 let ports_to_reserve = nodes + assigned_ports.len();
-                let free_ports = ports::reserve_free(ports_to_reserve).ok_or(DevError::NoFreePorts(ports_to_reserve))?;
+                let free_ports =
+                    ports::reserve_free(ports_to_reserve).ok_or(DevError::NoFreePorts(ports_to_reserve))?;
                 free_ports.into_iter().filter(|port| !assigned_ports.contains(port)).collect()
             }
         };
@@ -295,8 +296,11 @@ impl ClusterPlan {
                 }
             }
         }
-        let recreated_ca_path =
-            if self.secure { security::provision_credentials(cluster_dir, &configs, !self.formatted)? } else { None };
+        let recreated_ca_path = if self.secure {
+            security::provision_credentials(cluster_dir, &configs, !self.formatted)?
+        } else {
+            None
+        };
         if !self.formatted {
             self.formatted = true;
             self.save(cluster_dir)?;
@@ -357,8 +361,10 @@ impl ClusterPlan {
         let planned_config = self.build_config(node, &file);
         // Allow the Kafka listener to be missing from either `node.toml` or the plan. `node.toml` lacks the listener
         // if Kafka is being enabled now, and the plan lacks it if the user added it by hand.
-        let kafka_addresses =
-            [config.listen.kafka.or(planned_config.listen.kafka), planned_config.listen.kafka.or(config.listen.kafka)];
+        let kafka_addresses = [
+            config.listen.kafka.or(planned_config.listen.kafka),
+            planned_config.listen.kafka.or(config.listen.kafka),
+        ];
         let [configured_kafka, planned_kafka] =
             kafka_addresses.map(|address| address.map_or_else(String::new, |address| address.to_string()));
         let immutable_settings = [
@@ -381,7 +387,8 @@ impl ClusterPlan {
             config.raft = config.raft.adjusted_for_rtt(self.wan.max_round_trip());
         }
         if self.secure && config.tls == TlsSection::default() {
-            (config.tls, config.auth, config.cluster) = (planned_config.tls, planned_config.auth, planned_config.cluster);
+            (config.tls, config.auth, config.cluster) =
+                (planned_config.tls, planned_config.auth, planned_config.cluster);
         }
         if config != original_config {
             config.check()?;
@@ -483,14 +490,16 @@ fn write_config(config: &NodeConfig) -> Result<(), DevError> {
         "# A node of a local cluster created by `meridian dev`. To start it manually: meridian serve \
          --config node.toml\n\n{text}"
     );
-    replace_atomically(&config.file, text.as_bytes(), ReadAccess::SystemDefault).map_err(io_error(&config.file))
+    replace_atomically(&config.file, text.as_bytes(), ReadAccess::SystemDefault)
+        .map_err(io_error(&config.file))
 }
 
 /// Chooses each node's client, peer and admin ports.
 fn choose_ports(base_port: Option<u16>, node_count: usize) -> Result<Vec<[u16; 3]>, DevError> {
     if let Some(base_port) = base_port {
         let highest_port = u32::from(base_port) + u32::from(ADMIN_PORT_OFFSET) + node_count as u32 - 1;
-        if highest_port > u32::from(u16::MAX) || node_count > usize::from(PEER_PORT_OFFSET) || base_port == 0 {
+        if highest_port > u32::from(u16::MAX) || node_count > usize::from(PEER_PORT_OFFSET) || base_port == 0
+        {
             return Err(DevError::BasePortTooHigh { base: base_port, nodes: node_count, last: highest_port });
         }
         return Ok((0..node_count as u16)

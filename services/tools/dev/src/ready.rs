@@ -27,8 +27,10 @@ async fn readyz_status(admin_port: u16) -> std::io::Result<u16> {
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
     stream.take(4096).read_to_end(&mut response).await?;
-    let line = String::from_utf8_lossy(&response);
-    let code =
-        line.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).and_then(|code| code.parse().ok());
-    code.ok_or_else(|| std::io::Error::from(std::io::ErrorKind::InvalidData))
+    let response_text = String::from_utf8_lossy(&response);
+    let status_code = response_text
+        .strip_prefix("HTTP/1.1 ")
+        .and_then(|rest| rest.get(..3))
+        .and_then(|status_code| status_code.parse().ok());
+    status_code.ok_or_else(|| std::io::Error::from(std::io::ErrorKind::InvalidData))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use meridian_node::certificates::{self, AuthorityDir};
 use meridian_node::config::{NodeConfig, TlsSection};
 use meridian_node::owner_key;
-use meridian_tls::{Audience, NodeName, ServerTls, TlsFiles};
+use meridian_tls::{ListenerAudience, NodeName, ServerTls, TlsFiles};
 
 use super::DevError;
 use super::error::io_error;
@@ -33,7 +33,7 @@ pub(super) fn client_credential_paths() -> (PathBuf, PathBuf) {
 
 /// Creates any missing CA, certificates and owner API key. A new cluster always gets a new owner key, because it would
 /// not accept one left by an earlier cluster. Returns the CA certificate's path if a lost CA was replaced.
-pub(super) fn provision(
+pub(super) fn provision_credentials(
     cluster_dir: &Path,
     nodes: &[NodeConfig],
     is_new_cluster: bool,
@@ -47,7 +47,7 @@ pub(super) fn provision(
         !is_new_cluster && nodes.iter().any(|node| node.resolve_path(Path::new(CERTIFICATE_DIR)).exists());
     let replaced_ca_path = authority.as_ref().filter(|_| had_ca).map(AuthorityDir::certificate_path);
     let nodes_without_certs: Vec<&NodeConfig> =
-        nodes.iter().filter(|node| authority.is_some() || !has_certificates(node)).collect();
+        nodes.iter().filter(|node| authority.is_some() || !has_valid_certificates(node)).collect();
     if !nodes_without_certs.is_empty() {
         let authority = authority.map_or_else(|| AuthorityDir::open(&ca_dir), Ok)?;
         for node in nodes_without_certs {
@@ -75,18 +75,23 @@ fn node_name(node: &NodeConfig) -> NodeName {
 
 /// Whether the node has valid certificates of its own from the CA that it trusts. Revocation is ignored, so a revoked
 /// certificate is not replaced.
-fn has_certificates(node: &NodeConfig) -> bool {
+fn has_valid_certificates(node: &NodeConfig) -> bool {
     let tls = &node.tls;
-    let resolve = |file: &Option<PathBuf>| file.as_deref().map(|file| node.resolve_path(file));
-    let is_valid = |audience, certificate, owner_key_path, ca| {
+    let resolve_path = |file: &Option<PathBuf>| file.as_deref().map(|file| node.resolve_path(file));
+    let is_certificate_valid = |audience, certificate, private_key, ca| {
         let files = TlsFiles {
-            certificate: resolve(certificate),
-            key: resolve(owner_key_path),
-            ca: resolve(ca),
+            certificate: resolve_path(certificate),
+            key: resolve_path(private_key),
+            ca: resolve_path(ca),
             crl: None,
         };
         ServerTls::check(audience, files).is_ok()
     };
-    is_valid(Audience::Clients, &tls.client_cert, &tls.client_key, &tls.client_ca)
-        && is_valid(Audience::Nodes(node_name(node)), &tls.peer_cert, &tls.peer_key, &tls.peer_ca)
+    is_certificate_valid(ListenerAudience::Clients, &tls.client_cert, &tls.client_key, &tls.client_ca)
+        && is_certificate_valid(
+            ListenerAudience::Nodes(node_name(node)),
+            &tls.peer_cert,
+            &tls.peer_key,
+            &tls.peer_ca,
+        )
 }

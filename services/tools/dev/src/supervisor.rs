@@ -32,7 +32,7 @@ const LOG_TAIL_BYTES: u64 = 2048;
 
 /// The lifecycle state of a supervised node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum SupervisedNodeState {
     /// Started, not yet ready.
     Starting,
     Ready,
@@ -66,7 +66,7 @@ pub(super) struct NodeSupervisor {
     pub ready_timeout: Duration,
     pub cluster_file: Arc<ClusterFileWriter>,
     pub events: mpsc::UnboundedSender<DevEvent>,
-    pub state: watch::Sender<State>,
+    pub state: watch::Sender<SupervisedNodeState>,
     pub commands: mpsc::UnboundedReceiver<NodeCommand>,
     /// Log of the most recently started process.
     pub log: Option<ProcessLog>,
@@ -84,8 +84,8 @@ pub(super) struct ProcessLog {
 enum RunningNode {
     Process {
         child: Box<Child>,
-        /// The child's stdin. The node exits when it closes, so it is stored apart from `child`, whose `wait` would
-        /// close it.
+        /// The child's stdin pipe. The node exits when this pipe closes, so the pipe is stored outside `child`, whose
+        /// `wait` would close it.
         _stdin: Option<ChildStdin>,
     },
     Task {
@@ -160,13 +160,13 @@ impl NodeSupervisor {
                     (ready_probe, ready_deadline) = (None, None);
                     let pid = pid_of(running_node.as_ref());
                     self.cluster_file.set_pid(self.node.id, pid);
-                    self.state.send_replace(State::Ready);
-                    self.emit(DevEvent::Ready { node: self.node.name.clone(), pid, startup_time: started_at.elapsed() });
+                    self.state.send_replace(SupervisedNodeState::Ready);
+                    self.emit_event(DevEvent::Ready { node: self.node.name.clone(), pid, startup_time: started_at.elapsed() });
                 }
                 () = wait_for_deadline(ready_deadline), if ready_deadline.is_some() && running_node.is_some() => {
                     ready_deadline = None;
-                    self.state.send_replace(State::NotReady);
-                    self.emit(DevEvent::NotReady { node: self.node.name.clone(), waited: self.ready_timeout });
+                    self.state.send_replace(SupervisedNodeState::NotReady);
+                    self.emit_event(DevEvent::NotReady { node: self.node.name.clone(), waited: self.ready_timeout });
                 }
                 command = self.commands.recv() => match command {
                     Some(NodeCommand::Kill(reply)) => {
@@ -200,9 +200,9 @@ impl NodeSupervisor {
                     Some(NodeCommand::Stop(reply)) => {
                         if let Some(running_node) = running_node {
                             running_node.stop().await;
-                            self.emit(DevEvent::Stopped { node: self.node.name.clone() });
+                            self.emit_event(DevEvent::Stopped { node: self.node.name.clone() });
                         }
-                        self.state.send_replace(State::Stopped);
+                        self.state.send_replace(SupervisedNodeState::Stopped);
                         let _ = reply.send(());
                         return;
                     }
@@ -218,8 +218,8 @@ impl NodeSupervisor {
                 running_node = None;
                 (ready_probe, ready_deadline) = (None, None);
                 if data_dir::is_removed(&self.config.data_dir()) {
-                    self.state.send_replace(State::Removed);
-                    self.emit(DevEvent::Removed { node: self.node.name.clone() });
+                    self.state.send_replace(SupervisedNodeState::Removed);
+                    self.emit_event(DevEvent::Removed { node: self.node.name.clone() });
                     continue;
                 }
                 self.report_death(reason);
@@ -228,7 +228,7 @@ impl NodeSupervisor {
                         backoff = MIN_RESPAWN_BACKOFF;
                     }
                     respawn_at = Some(Instant::now() + backoff);
-                    self.emit(DevEvent::Respawning { node: self.node.name.clone(), delay: backoff });
+                    self.emit_event(DevEvent::Respawning { node: self.node.name.clone(), delay: backoff });
                     backoff = (backoff * 2).min(MAX_RESPAWN_BACKOFF);
                 }
             }
@@ -256,9 +256,9 @@ impl NodeSupervisor {
                 RunningNode::Process { _stdin: child.stdin.take(), child: Box::new(child) }
             }
         };
-        self.state.send_replace(State::Starting);
+        self.state.send_replace(SupervisedNodeState::Starting);
         let pid = pid_of(Some(&running_node));
-        self.emit(DevEvent::Started { node: self.node.name.clone(), pid });
+        self.emit_event(DevEvent::Started { node: self.node.name.clone(), pid });
         Ok(running_node)
     }
 
@@ -274,8 +274,8 @@ impl NodeSupervisor {
             .arg("serve")
             .arg("--config")
             .arg(&self.config.file)
-            // Make the node exit when its stdin closes. That happens however this process exits, so no node is
-            // orphaned.
+            // Make the node exit when its stdin closes. The pipe closes whenever this process exits, even if killed,
+            // so no node is orphaned.
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
             .stdout(log)
@@ -292,11 +292,14 @@ impl NodeSupervisor {
         let log =
             self.log.as_ref().map(|log| read_tail(&log.file, log.start_byte_offset)).unwrap_or_default();
         let detailed_reason = last_error(&log).map(|line| format!("{reason}; last error: {line}"));
-        self.state.send_replace(State::Dead(reason.clone(), log));
-        self.emit(DevEvent::Died { node: self.node.name.clone(), reason: detailed_reason.unwrap_or(reason) });
+        self.state.send_replace(SupervisedNodeState::Dead(reason.clone(), log));
+        self.emit_event(DevEvent::Died {
+            node: self.node.name.clone(),
+            reason: detailed_reason.unwrap_or(reason),
+        });
     }
 
-    fn emit(&self, event: DevEvent) {
+    fn emit_event(&self, event: DevEvent) {
         // Ignore send errors, because the receiver may have been dropped.
         let _ = self.events.send(event);
     }
@@ -339,14 +342,14 @@ pub(super) fn read_log_tail(log: &Path) -> String {
 fn read_tail(mut file: &File, start_byte_offset: u64) -> String {
     use std::io::{Read as _, Seek as _, SeekFrom};
     let mut read_tail_bytes = || -> std::io::Result<Vec<u8>> {
-        let len = file.metadata()?.len();
-        file.seek(SeekFrom::Start(len.saturating_sub(LOG_TAIL_BYTES).max(start_byte_offset)))?;
+        let file_len = file.metadata()?.len();
+        file.seek(SeekFrom::Start(file_len.saturating_sub(LOG_TAIL_BYTES).max(start_byte_offset)))?;
         let mut bytes = Vec::new();
         file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
-    let text = String::from_utf8_lossy(&read_tail_bytes().unwrap_or_default()).into_owned();
-    let lines: Vec<_> = text.lines().collect();
+    let log_tail = String::from_utf8_lossy(&read_tail_bytes().unwrap_or_default()).into_owned();
+    let lines: Vec<_> = log_tail.lines().collect();
     lines[lines.len().saturating_sub(8)..].join("\n")
 }
 

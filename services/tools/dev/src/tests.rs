@@ -75,10 +75,10 @@ async fn as_a_process() {
         stop_on_sigterm.cancel();
     });
     // Stop when stdin closes, like `--until-stdin-ends`.
-    let on_stdin_close = stop.clone();
+    let stop_on_stdin_close = stop.clone();
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-        on_stdin_close.cancel();
+        stop_on_stdin_close.cancel();
     });
     let dir = config.data_dir();
     fake_node(config, stop).await.unwrap();
@@ -93,15 +93,18 @@ fn region_names(names: &[&str]) -> Option<Vec<RegionName>> {
     Some(names.iter().map(|n| RegionName::new(*n).unwrap()).collect())
 }
 
-type Events = mpsc::UnboundedReceiver<DevEvent>;
+type DevEventReceiver = mpsc::UnboundedReceiver<DevEvent>;
 
-async fn start_cluster(options: DevOptions, launcher: Launcher) -> Result<(LocalCluster, Events), DevError> {
+async fn start_cluster(
+    options: DevOptions,
+    launcher: Launcher,
+) -> Result<(LocalCluster, DevEventReceiver), DevError> {
     let (sender, events) = mpsc::unbounded_channel();
     LocalCluster::start(options, launcher, sender).await.map(|local_cluster| (local_cluster, events))
 }
 
-async fn wait_for_event(events: &mut Events, predicate: impl Fn(&DevEvent) -> bool) -> DevEvent {
-    let next_match = async {
+async fn wait_for_event(events: &mut DevEventReceiver, predicate: impl Fn(&DevEvent) -> bool) -> DevEvent {
+    let next_matching_event = async {
         loop {
             let event = events.recv().await.expect("the cluster is still running");
             if predicate(&event) {
@@ -109,7 +112,7 @@ async fn wait_for_event(events: &mut Events, predicate: impl Fn(&DevEvent) -> bo
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), next_match).await.expect("in time")
+    tokio::time::timeout(Duration::from_secs(20), next_matching_event).await.expect("in time")
 }
 
 #[tokio::test]
@@ -120,8 +123,9 @@ async fn second_run_resumes_same_cluster() {
     let (local_cluster, _events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
     let first_plan = local_cluster.plan().clone();
     assert_eq!(ClusterFile::read(local_cluster.cluster_file_path()).unwrap(), local_cluster.cluster_file());
-    let names: Vec<_> = local_cluster.cluster_file().regions.iter().map(|r| r.name.to_string()).collect();
-    assert_eq!(names, ["us", "eu", "ap"]);
+    let actual_region_names: Vec<_> =
+        local_cluster.cluster_file().regions.iter().map(|r| r.name.to_string()).collect();
+    assert_eq!(actual_region_names, ["us", "eu", "ap"]);
     let us_node = &local_cluster.cluster_file().regions[0].nodes[0];
     assert_eq!(us_node.pid, std::process::id());
     assert_eq!(us_node.endpoint, first_plan.endpoint(&first_plan.nodes[0]));
@@ -201,12 +205,12 @@ async fn secure_cluster_stays_secure_after_move() {
     };
     let config =
         |cluster_dir: &Path, node: &str| NodeConfig::load(&cluster_dir.join(node).join("node.toml")).unwrap();
-    let read = |cluster_dir: &Path, file: &str| std::fs::read(cluster_dir.join(file)).unwrap();
+    let read_file_bytes = |cluster_dir: &Path, file: &str| std::fs::read(cluster_dir.join(file)).unwrap();
 
     let plaintext_cluster = run_once(&original_dir, false).await;
     assert_eq!((plaintext_cluster.tls_ca, plaintext_cluster.api_key_file), (None, None));
     assert!(plaintext_cluster.regions[0].nodes[0].endpoint.starts_with("http://"));
-    let text = String::from_utf8(read(&original_dir, "dev.json")).unwrap();
+    let text = String::from_utf8(read_file_bytes(&original_dir, "dev.json")).unwrap();
     assert!(!text.contains("secure"), "a version that does not know the word reads it: {text}");
 
     // A plaintext cluster can be made secure.
@@ -218,45 +222,52 @@ async fn secure_cluster_stays_secure_after_move() {
         assert!(original_dir.join(file.as_ref().unwrap()).is_file() && file.as_ref().unwrap().is_relative());
     }
 
-    let (ca, key) = (read(&original_dir, "pki/ca.crt"), read(&original_dir, "owner.key"));
+    let (ca, key) =
+        (read_file_bytes(&original_dir, "pki/ca.crt"), read_file_bytes(&original_dir, "owner.key"));
     std::fs::rename(&original_dir, &moved_dir).unwrap();
     std::fs::remove_dir_all(moved_dir.join("us-1/tls")).unwrap();
     assert_eq!(run_once(&moved_dir, false).await.tls_ca, secure.tls_ca);
-    assert_eq!((read(&moved_dir, "pki/ca.crt"), read(&moved_dir, "owner.key")), (ca.clone(), key.clone()));
+    assert_eq!(
+        (read_file_bytes(&moved_dir, "pki/ca.crt"), read_file_bytes(&moved_dir, "owner.key")),
+        (ca.clone(), key.clone())
+    );
     assert!(moved_dir.join("us-1/tls/peer.crt").is_file(), "a lost certificate is recreated");
 
     // Certificates from another CA are replaced, and so is the owner key of a deleted cluster.
     std::fs::remove_dir_all(moved_dir.join("pki")).unwrap();
-    let old_peer_cert = read(&moved_dir, "eu-1/tls/peer.crt");
+    let old_peer_cert = read_file_bytes(&moved_dir, "eu-1/tls/peer.crt");
     assert!(run_with_events(&moved_dir, false).await.1, "the new CA is reported");
-    assert_ne!((read(&moved_dir, "pki/ca.crt"), read(&moved_dir, "eu-1/tls/peer.crt")), (ca, old_peer_cert));
+    assert_ne!(
+        (read_file_bytes(&moved_dir, "pki/ca.crt"), read_file_bytes(&moved_dir, "eu-1/tls/peer.crt")),
+        (ca, old_peer_cert)
+    );
 
     // Simulate a manually created CA.
     let manual_ca =
         AuthorityDir::create(&moved_dir.join("pki"), "example.com", Duration::from_secs(3600)).unwrap();
-    let old_peer_cert = read(&moved_dir, "eu-1/tls/peer.crt");
+    let old_peer_cert = read_file_bytes(&moved_dir, "eu-1/tls/peer.crt");
     run_once(&moved_dir, false).await;
     assert_ne!(
-        read(&moved_dir, "eu-1/tls/peer.crt"),
+        read_file_bytes(&moved_dir, "eu-1/tls/peer.crt"),
         old_peer_cert,
         "nodes trust {}",
         manual_ca.certificate_path().display()
     );
-    for part in ["dev.json", "us-1", "eu-1"] {
-        let part = moved_dir.join(part);
-        if part.is_dir() {
-            std::fs::remove_dir_all(part).unwrap()
+    for entry_path in ["dev.json", "us-1", "eu-1"] {
+        let entry_path = moved_dir.join(entry_path);
+        if entry_path.is_dir() {
+            std::fs::remove_dir_all(entry_path).unwrap()
         } else {
-            std::fs::remove_file(part).unwrap()
+            std::fs::remove_file(entry_path).unwrap()
         }
     }
     run_once(&moved_dir, true).await;
-    assert_ne!(read(&moved_dir, "owner.key"), key);
+    assert_ne!(read_file_bytes(&moved_dir, "owner.key"), key);
 }
 
 #[tokio::test]
 async fn rejects_single_node_data_directory() {
-    // An installed node keeps its configuration elsewhere, so any one of these files identifies a node.
+    // Any one of these files marks a node's data directory, because an installed node keeps its `node.toml` elsewhere.
     for name in ["node.toml", "node.lock", "volume"] {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join(name)).unwrap();
@@ -281,17 +292,17 @@ async fn resumes_after_node_replacement() {
         [1, 2].map(|node| NodeConfig::load(&dir.path().join(format!("us-{node}/node.toml"))).unwrap());
     local_cluster.stop().await;
 
-    // One node has recorded its removal, and another has been added in the cluster's directory.
+    // Mark the first node as removed, and add a replacement node in the cluster's directory.
     meridian_node::data_dir::DataDir::open(&first_config).unwrap().mark_removed().unwrap();
     let ports = ports::reserve_free(3).unwrap();
-    let listen =
+    let listen_addresses =
         ports.iter().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], *port))).collect::<Vec<_>>();
     let mut added_config = NodeConfig { file: dir.path().join("spare/node.toml"), ..first_config.clone() };
     added_config.node.id = meridian_types::NodeId(9);
     (added_config.listen.client, added_config.listen.peer, added_config.listen.admin) =
-        (listen[0], listen[1], listen[2]);
-    added_config.node.advertise_peer = Some(format!("http://{}", listen[1]));
-    added_config.node.advertise_client = Some(format!("http://{}", listen[0]));
+        (listen_addresses[0], listen_addresses[1], listen_addresses[2]);
+    added_config.node.advertise_peer = Some(format!("http://{}", listen_addresses[1]));
+    added_config.node.advertise_client = Some(format!("http://{}", listen_addresses[0]));
     std::fs::create_dir(dir.path().join("spare")).unwrap();
     std::fs::write(&added_config.file, added_config.to_toml().unwrap()).unwrap();
     meridian_node::data_dir::format(&added_config).unwrap();
@@ -318,32 +329,36 @@ async fn rejects_invalid_options_with_specific_errors() {
     let start_error = async |options: DevOptions| {
         start_cluster(options, in_process_launcher()).await.unwrap_err().to_string()
     };
-    let defaults = || test_options(dir.path());
+    let default_options = || test_options(dir.path());
     for nodes in [0, 22, u32::MAX] {
-        let message = start_error(DevOptions { nodes_per_region: Some(nodes), ..defaults() }).await;
+        let message = start_error(DevOptions { nodes_per_region: Some(nodes), ..default_options() }).await;
         assert!(message.contains(&format!("--nodes {nodes} is out of range: 3 regions")), "{message}");
     }
-    assert!(start_error(DevOptions { regions: Some(vec![]), ..defaults() }).await.contains("--regions"));
+    assert!(
+        start_error(DevOptions { regions: Some(vec![]), ..default_options() }).await.contains("--regions")
+    );
     let duplicate_region_error =
-        start_error(DevOptions { regions: region_names(&["us", "eu", "us"]), ..defaults() }).await;
+        start_error(DevOptions { regions: region_names(&["us", "eu", "us"]), ..default_options() }).await;
     assert!(duplicate_region_error.contains("us is listed twice"), "{duplicate_region_error}");
-    assert!(start_error(DevOptions { base_port: Some(65_400), ..defaults() }).await.contains("65602"));
-    let wan = start_error(DevOptions { wan: Some("us-mars=1s".parse().unwrap()), ..defaults() }).await;
+    assert!(start_error(DevOptions { base_port: Some(65_400), ..default_options() }).await.contains("65602"));
+    let wan = start_error(DevOptions { wan: Some("us-mars=1s".parse().unwrap()), ..default_options() }).await;
     assert!(wan.contains("--wan") && wan.contains("us-mars"), "{wan}");
     assert!(!dir.path().join("dev.json").exists(), "a rejected start writes no plan");
 
-    let (local_cluster, _events) = start_cluster(defaults(), in_process_launcher()).await.unwrap();
-    let lock_error = start_cluster(defaults(), in_process_launcher()).await.unwrap_err();
+    let (local_cluster, _events) = start_cluster(default_options(), in_process_launcher()).await.unwrap();
+    let lock_error = start_cluster(default_options(), in_process_launcher()).await.unwrap_err();
     assert!(matches!(lock_error, DevError::Lock(LockError::InUse { .. })), "{lock_error}");
     let existing_port = local_cluster.plan().nodes[0].client_port;
     local_cluster.stop().await;
-    let mismatch_error = start_error(DevOptions { regions: region_names(&["us", "eu"]), ..defaults() }).await;
+    let mismatch_error =
+        start_error(DevOptions { regions: region_names(&["us", "eu"]), ..default_options() }).await;
     assert!(mismatch_error.contains("regions us,eu,ap, not us,eu"), "{mismatch_error}");
-    let mismatch_error = start_error(DevOptions { base_port: Some(existing_port - 1), ..defaults() }).await;
+    let mismatch_error =
+        start_error(DevOptions { base_port: Some(existing_port - 1), ..default_options() }).await;
     assert!(mismatch_error.contains(&format!("has base port {existing_port}")), "{mismatch_error}");
 
     let blocking_listener = std::net::TcpListener::bind(("127.0.0.1", existing_port)).unwrap();
-    let message = start_error(defaults()).await;
+    let message = start_error(default_options()).await;
     assert!(
         message.contains(&format!("port {existing_port} (client listener of us-1) is in use")),
         "{message}"
@@ -351,7 +366,7 @@ async fn rejects_invalid_options_with_specific_errors() {
     drop(blocking_listener);
 
     std::fs::remove_dir_all(dir.path().join("eu-1")).unwrap();
-    let lost_data_error = start_error(defaults()).await;
+    let lost_data_error = start_error(default_options()).await;
     assert!(
         lost_data_error.contains("eu-1: this directory contains no node data")
             && lost_data_error.contains("give it a new id"),
@@ -430,20 +445,20 @@ async fn starts_requested_nodes_per_region() {
 #[tokio::test]
 async fn warns_about_two_nodes_but_not_one() {
     let dir = tempfile::tempdir().unwrap();
-    let with_nodes = |nodes, name: &str| DevOptions {
+    let options_with_nodes = |nodes, name: &str| DevOptions {
         nodes_per_region: Some(nodes),
         regions: region_names(&["us"]),
         ..test_options(&dir.path().join(name))
     };
     let (local_cluster, mut events) =
-        start_cluster(with_nodes(2, "two"), in_process_launcher()).await.unwrap();
+        start_cluster(options_with_nodes(2, "two"), in_process_launcher()).await.unwrap();
     let warning =
         wait_for_event(&mut events, |e| matches!(e, DevEvent::NoFaultTolerance { .. })).await.to_string();
     assert!(warning.starts_with("us: warning: a region with two nodes cannot tolerate"), "{warning}");
     local_cluster.stop().await;
 
     let (local_cluster, mut events) =
-        start_cluster(with_nodes(1, "one"), in_process_launcher()).await.unwrap();
+        start_cluster(options_with_nodes(1, "one"), in_process_launcher()).await.unwrap();
     let node = &local_cluster.plan().nodes[0];
     assert_eq!((node.id.get(), node.name.as_str()), (1, "us-1"));
     let config = NodeConfig::load(&node.config_file(local_cluster.dir())).unwrap();
@@ -458,25 +473,25 @@ async fn warns_about_two_nodes_but_not_one() {
 async fn base_port_sets_every_port() {
     for _ in 0..100 {
         let dir = tempfile::tempdir().unwrap();
-        let base = ports::reserve_free(1).unwrap()[0];
+        let base_port = ports::reserve_free(1).unwrap()[0];
         let dev_options = DevOptions {
-            base_port: Some(base),
+            base_port: Some(base_port),
             regions: region_names(&["a"]),
             nodes_per_region: Some(2),
             ..test_options(dir.path())
         };
         match start_cluster(dev_options, in_process_launcher()).await {
             Ok((local_cluster, _events)) => {
-                for (node, base) in local_cluster.plan().nodes.iter().zip([base, base + 1]) {
+                for (node, base_port) in local_cluster.plan().nodes.iter().zip([base_port, base_port + 1]) {
                     let ports = (node.client_port, node.peer_port, node.admin_port);
-                    assert_eq!(ports, (base, base + 100, base + 200));
+                    assert_eq!(ports, (base_port, base_port + 100, base_port + 200));
                 }
                 return local_cluster.stop().await;
             }
             // One of the ports is in use. Check that the error names it, and try another base port.
             Err(DevError::PortInUse { port, .. }) => {
-                let expected_ports = [base, base + 1].map(|port| [port, port + 100, port + 200]);
-                assert!(expected_ports.as_flattened().contains(&port), "{port} of {base}");
+                let expected_ports = [base_port, base_port + 1].map(|port| [port, port + 100, port + 200]);
+                assert!(expected_ports.as_flattened().contains(&port), "{port} of {base_port}");
             }
             Err(error) => panic!("{error}"),
         }

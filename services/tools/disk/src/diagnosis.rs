@@ -195,7 +195,10 @@ impl Findings {
         }
         let file_count_text = human::pluralise(sealed_files.file_count as u64, "file");
         let checked_summary = format!("{file_count_text} ({})", human::bytes(sealed_files.total_bytes));
-        self.add(Verdict::Ok, format!("checked the volume files that the node has finished writing: {checked_summary}"));
+        self.add(
+            Verdict::Ok,
+            format!("checked the volume files that the node has finished writing: {checked_summary}"),
+        );
     }
 
     fn into_report(self, data_dir: &DataDirInspector) -> Report {
@@ -303,8 +306,7 @@ impl Findings {
             .filter(|(_, open_plan)| open_plan.promise_maybe_lost && open_plan.doubt_from.is_none())
         {
             let message = format!("shard {shard}: {}", open_plan.damage_reason.unwrap_or_default());
-            let advice =
-                "The node can start. Before it votes in a leader election for an affected shard, it \
+            let advice = "The node can start. Before it votes in a leader election for an affected shard, it \
                  checks with the Raft group that manages the region's shard placement";
             self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
@@ -367,7 +369,8 @@ fn describe_missing_files(volume: &StoredVolume, damage: &Damage) -> Option<Stri
 
 fn format_files(files: &[RangeInclusive<u64>]) -> String {
     let is_single_file = matches!(files, [file_range] if file_range.start() == file_range.end());
-    let file_numbers_text = listed(files.iter().map(|file_range| format_range(*file_range.start(), *file_range.end())));
+    let file_numbers_text =
+        listed(files.iter().map(|file_range| format_range(*file_range.start(), *file_range.end())));
     format!("{} {file_numbers_text} of the volume", if is_single_file { "file" } else { "files" })
 }
 
@@ -403,8 +406,10 @@ mod tests {
         ] {
             let (file, heading) = manual.split_once('#').unwrap();
             let manual_text = std::fs::read_to_string(repo_root.join(file)).unwrap();
-            let heading_to_anchor = |line: &str| line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-            let has_heading = manual_text.lines().any(|line| line.starts_with('#') && heading_to_anchor(line) == heading);
+            let heading_to_anchor =
+                |line: &str| line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+            let has_heading =
+                manual_text.lines().any(|line| line.starts_with('#') && heading_to_anchor(line) == heading);
             assert!(has_heading, "{manual}");
         }
     }

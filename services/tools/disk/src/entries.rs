@@ -10,7 +10,7 @@ use meridian_types::{ShardId, listed};
 use serde_json::{Value, json};
 
 use super::names::DiskNames;
-use crate::inspect::{DataDirInspector, Record, ScannedEntry, ScannedRound, list_files, scan_file};
+use crate::inspect::{DataDirInspector, ScannedEntry, ScannedRound, VolumeRecord, list_files, scan_file};
 
 /// Options that select the rounds and entries to show.
 #[derive(Debug, Args)]
@@ -35,18 +35,18 @@ impl EntryFilter {
 }
 
 /// Prints the write rounds (group commits) that match `filter`, file by file.
-pub fn print_rounds(
+pub fn print_write_rounds(
     data_dir: &DataDirInspector,
     filter: &EntryFilter,
     names: &DiskNames,
     is_json: bool,
 ) -> Outcome {
-    let read_error = |error: std::io::Error| Failure {
+    let to_read_failure = |error: std::io::Error| Failure {
         exit: Exit::CheckFailed,
         message: format!("cannot read the volume in {}: {error}", data_dir.root.display()),
     };
     let shard = filter.shard.as_deref().map(|text| names.parse_shard(text)).transpose()?;
-    let file_numbers = list_files(data_dir.volume()).map_err(read_error)?;
+    let file_numbers = list_files(data_dir.volume()).map_err(to_read_failure)?;
     if let Some(file) = filter.file.filter(|file| !file_numbers.contains(file)) {
         return Err(Failure::input(format!(
             "the volume has no file {file}; its files are: {}",
@@ -56,11 +56,11 @@ pub fn print_rounds(
     let mut has_matches = false;
     for file in file_numbers.into_iter().filter(|file| filter.file.is_none_or(|filter| filter == *file)) {
         let scanned_file =
-            scan_file(data_dir.volume(), &data_dir.identity.secret, file).map_err(read_error)?;
+            scan_file(data_dir.volume(), &data_dir.identity.secret, file).map_err(to_read_failure)?;
         for round in scanned_file
             .rounds
             .iter()
-            .filter(|round| filter.round.is_none_or(|number| number == round.header.number))
+            .filter(|round| filter.round.is_none_or(|number| number == round.header.round_number))
         {
             let entries = shard_entries(round, shard);
             if shard.is_some() && entries.is_empty() {
@@ -68,9 +68,9 @@ pub fn print_rounds(
             }
             has_matches = true;
             if is_json {
-                output::json(&round_json(file, round, &entries, names))?;
+                output::json(&round_to_json(file, round, &entries, names))?;
             } else {
-                output::text(render_round(file, round, &entries, names).text())?;
+                output::text(render_write_round(file, round, &entries, names).text())?;
             }
         }
     }
@@ -84,13 +84,13 @@ fn shard_entries(round: &ScannedRound, shard: Option<ShardId>) -> Vec<&ScannedEn
     round.entries.iter().filter(|entry| shard.is_none_or(|shard| entry.shard() == shard)).collect()
 }
 
-fn render_round(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &DiskNames) -> Page {
+fn render_write_round(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &DiskNames) -> Page {
     let header = &round.header;
     let mut page = Page::default();
-    let damage_marker = if round.is_intact { String::new() } else { Tone::Error.paint("  DAMAGED") };
+    let damaged_label = if round.is_intact { String::new() } else { Tone::Error.paint("  DAMAGED") };
     page.line(format_args!(
-        "round {} in file {file} at byte {}: {}, {}{damage_marker}",
-        header.number,
+        "round {} in file {file} at byte {}: {}, {}{damaged_label}",
+        header.round_number,
         header.byte_offset,
         format_entry_count(u64::from(header.entry_count)),
         human::bytes(u64::from(header.body_len))
@@ -113,14 +113,14 @@ fn format_entry(entry: &ScannedEntry, names: &DiskNames) -> String {
     let shard = names.format_shard(entry.shard());
     match entry {
         ScannedEntry::Frame { header, location, is_moved, is_intact } => {
-            let mut text = format!(
+            let mut entry_line = format!(
                 "{shard} frame {}, epoch {}, {}: ",
                 header.seq,
                 header.log_epoch,
                 timestamp::format_utc(header.hlc.time().0)
             );
             if header.events > 0 {
-                text += &format!(
+                entry_line += &format!(
                     "{} partition {}, offsets {}..{}, ",
                     names.format_stream(header.stream),
                     header.partition,
@@ -128,45 +128,46 @@ fn format_entry(entry: &ScannedEntry, names: &DiskNames) -> String {
                     header.next_offset()
                 );
             } else {
-                text += &format!("{:?}, ", header.kind);
+                entry_line += &format!("{:?}, ", header.kind);
             }
-            text += &format!("{} at byte {}", human::bytes(u64::from(location.len)), location.byte_offset);
+            entry_line +=
+                &format!("{} at byte {}", human::bytes(u64::from(location.len)), location.byte_offset);
             if *is_moved {
-                text += ", rewritten";
+                entry_line += ", rewritten";
             }
             if !is_intact {
-                text += &Tone::Error.paint("  DAMAGED");
+                entry_line += &Tone::Error.paint("  DAMAGED");
             }
-            text
+            entry_line
         }
         ScannedEntry::Record(record) => match record {
-            Record::Promise(promise) => {
+            VolumeRecord::Promise(promise) => {
                 format!("{shard} promise: rejects epochs below {}, boot {}", promise.epoch, promise.boot)
             }
-            Record::Truncation { from, .. } => format!("{shard} truncation: from frame {from}"),
-            Record::Moved { seq, .. } => format!("{shard} moved: frame {seq} is rewritten"),
-            Record::Doubt { from: Some(from), .. } => {
+            VolumeRecord::Truncation { from, .. } => format!("{shard} truncation: from frame {from}"),
+            VolumeRecord::Moved { seq, .. } => format!("{shard} moved: frame {seq} is rewritten"),
+            VolumeRecord::Doubt { from: Some(from), .. } => {
                 format!("{shard} doubt: frames from {from} may be missing")
             }
-            Record::Doubt { from: None, .. } => format!("{shard} doubt: resolved"),
-            Record::Applied { through, .. } => format!("{shard} applied: up to frame {through}"),
+            VolumeRecord::Doubt { from: None, .. } => format!("{shard} doubt: resolved"),
+            VolumeRecord::Applied { through, .. } => format!("{shard} applied: up to frame {through}"),
         },
     }
 }
 
-fn round_json(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &DiskNames) -> Value {
+fn round_to_json(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &DiskNames) -> Value {
     json!({
         "file": file,
-        "round": round.header.number,
+        "round": round.header.round_number,
         "at": round.header.byte_offset,
         "bytes": round.header.body_len,
         "whole": round.is_intact,
         "hidden": round.unreadable_entries(),
-        "entries": entries.iter().map(|entry| entry_json(entry, names)).collect::<Vec<_>>(),
+        "entries": entries.iter().map(|entry| entry_to_json(entry, names)).collect::<Vec<_>>(),
     })
 }
 
-fn entry_json(entry: &ScannedEntry, names: &DiskNames) -> Value {
+fn entry_to_json(entry: &ScannedEntry, names: &DiskNames) -> Value {
     let shard = names.format_shard(entry.shard());
     match entry {
         ScannedEntry::Frame { header, location, is_moved, is_intact } => json!({
@@ -186,13 +187,17 @@ fn entry_json(entry: &ScannedEntry, names: &DiskNames) -> Value {
             "whole": is_intact,
         }),
         ScannedEntry::Record(record) => match record {
-            Record::Promise(promise) => {
+            VolumeRecord::Promise(promise) => {
                 json!({"entry": "promise", "shard": shard, "epoch": promise.epoch, "boot": promise.boot})
             }
-            Record::Truncation { from, .. } => json!({"entry": "truncation", "shard": shard, "from": from}),
-            Record::Moved { seq, .. } => json!({"entry": "moved", "shard": shard, "seq": seq}),
-            Record::Doubt { from, .. } => json!({"entry": "doubt", "shard": shard, "from": from}),
-            Record::Applied { through, .. } => json!({"entry": "applied", "shard": shard, "seq": through}),
+            VolumeRecord::Truncation { from, .. } => {
+                json!({"entry": "truncation", "shard": shard, "from": from})
+            }
+            VolumeRecord::Moved { seq, .. } => json!({"entry": "moved", "shard": shard, "seq": seq}),
+            VolumeRecord::Doubt { from, .. } => json!({"entry": "doubt", "shard": shard, "from": from}),
+            VolumeRecord::Applied { through, .. } => {
+                json!({"entry": "applied", "shard": shard, "seq": through})
+            }
         },
     }
 }

@@ -25,9 +25,9 @@ pub use meridian_node::data_dir::LostSubdirectory;
 pub use meridian_shard::OpenPlan;
 pub use meridian_storage::index::IndexError;
 pub use meridian_storage::inspect::{
-    FileContents, LaneContents, SealedFilesReport, StoredIndex, StoredVolume, list_files, scan_file,
+    FileSummary, LaneContents, SealedFilesReport, StoredIndex, StoredVolume, list_files, scan_file,
 };
-pub use meridian_storage::record::Record;
+pub use meridian_storage::record::VolumeRecord;
 pub use meridian_storage::{
     Damage, DamageKind, DiskIdentity, IdentityError, ScannedEntry, ScannedRound, VolumeError,
 };
@@ -94,7 +94,7 @@ pub struct DataDirInspector {
     pub identity: DiskIdentity,
     /// The boot counter: how many times the node has started.
     pub last_boot: Result<Boot, IdentityError>,
-    pub usage: DiskUsage,
+    pub disk_usage: DiskUsage,
     volume: Arc<ReadOnlyDisk>,
     layout: DataDirLayout,
 }
@@ -127,7 +127,7 @@ impl DataDirInspector {
         if !layout.volume.is_dir() {
             return Err(permission_error(root).unwrap_or_else(|| diagnose_non_data_dir(root)));
         }
-        let usage = DiskUsage::measure(&layout)?;
+        let disk_usage = DiskUsage::measure(&layout)?;
         let volume = ReadOnlyDisk::open(&layout.volume).map_err(to_io_error)?;
         let identity = match DiskIdentity::read(&volume) {
             Ok(identity) => identity,
@@ -140,7 +140,7 @@ impl DataDirInspector {
             is_removed: data_dir::is_removed(root),
             identity,
             last_boot: DiskIdentity::last_boot(&volume),
-            usage,
+            disk_usage,
             volume: Arc::new(volume),
             layout,
         })
@@ -161,7 +161,7 @@ impl DataDirInspector {
     /// # Errors
     /// The directory or its lock cannot be checked.
     pub fn read(&mut self, on_progress: &dyn Fn(u64)) -> Result<DataDirContents, InspectError> {
-        // Read the index before the volume, so that the index cannot refer to writes that the volume read missed.
+        // Read the index before the volume. Otherwise the index could refer to writes made after the volume was read.
         let index = self.read_with_retry(|| StoredIndex::read(&self.layout.index), Result::is_ok);
         let catalog = self.catalog();
         let lost_parts = self.lost_raft_groups(&catalog)?;
@@ -192,19 +192,20 @@ impl DataDirInspector {
         catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
     ) -> Result<Vec<LostSubdirectory>, InspectError> {
         let to_io_error = |source| InspectError::Io { path: self.root.clone(), source };
-        let mut lost = data_dir::lost_raft_groups(&self.root, &*self.volume).map_err(to_io_error)?;
-        // A node that has joined a cluster never has an empty catalog, so an empty one counts as lost. An earlier
-        // start may have created it in place of the real one.
+        let mut lost_group_dirs =
+            data_dir::lost_raft_groups(&self.root, &*self.volume).map_err(to_io_error)?;
+        // An empty catalog counts as lost if the node has joined a cluster. An earlier start may have created the
+        // empty catalog after the real one went missing.
         let is_catalog_empty = catalog.as_ref().is_ok_and(|stored_catalog| {
             stored_catalog.as_ref().is_none_or(|group| group.applied_entries == 0)
         });
         if is_catalog_empty
-            && !lost.contains(&LostSubdirectory::Catalog)
+            && !lost_group_dirs.contains(&LostSubdirectory::Catalog)
             && data_dir::has_joined(&*self.volume).map_err(to_io_error)?
         {
-            lost.push(LostSubdirectory::Catalog);
+            lost_group_dirs.push(LostSubdirectory::Catalog);
         }
-        Ok(lost)
+        Ok(lost_group_dirs)
     }
 
     fn read_raft_group<M: StateMachine>(&self, dir: &Path) -> Result<Option<StoredGroup<M>>, StoreError> {
@@ -274,11 +275,11 @@ fn total_bytes(path: &Path) -> Result<u64, InspectError> {
         return Ok(metadata.len());
     }
     let to_io_error = |source| InspectError::Io { path: path.to_owned(), source };
-    let mut sum_bytes = 0;
+    let mut size_bytes = 0;
     for entry in std::fs::read_dir(path).map_err(to_io_error)? {
-        sum_bytes += total_bytes(&entry.map_err(to_io_error)?.path())?;
+        size_bytes += total_bytes(&entry.map_err(to_io_error)?.path())?;
     }
-    Ok(sum_bytes)
+    Ok(size_bytes)
 }
 
 /// Returns an error if the current user may not read `path`.
@@ -291,12 +292,12 @@ fn permission_error(path: &Path) -> Option<InspectError> {
 
 /// Chooses the error that best describes a directory without a volume.
 fn diagnose_non_data_dir(root: &Path) -> InspectError {
-    let names: Vec<String> = std::fs::read_dir(root)
+    let entry_names: Vec<String> = std::fs::read_dir(root)
         .into_iter()
         .flatten()
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
         .collect();
-    let mut nodes: Vec<String> = names
+    let mut nodes: Vec<String> = entry_names
         .iter()
         .map(|name| root.join(name))
         .filter(|dir| dir.is_dir() && data_dir::is_node_dir(dir))
@@ -307,7 +308,7 @@ fn diagnose_non_data_dir(root: &Path) -> InspectError {
         return InspectError::SeveralNodes { dir: root.to_owned(), nodes };
     }
     // A new file system contains only `lost+found`.
-    let is_empty = names.iter().all(|name| name == "lost+found");
+    let is_empty = entry_names.iter().all(|name| name == "lost+found");
     if is_empty || data_dir::is_node_dir(root) {
         return missing_volume_error(root);
     }
@@ -358,11 +359,11 @@ fn plan_shard_opens(
     });
     let shards: BTreeSet<ShardId> = local_shards
         .chain(recovery.shards.keys().copied())
-        .chain(index.marks.keys().copied())
+        .chain(index.applied_marks.keys().copied())
         .chain(recovery.promises.keys().copied())
         .collect();
     let plan_open = |shard: ShardId| {
-        let applied_seq = index.marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
+        let applied_seq = index.applied_marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
         let promised_epoch = recovery.promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
         let is_past_incarnation = local_region
             .is_some_and(|(origin, _)| OpenPlan::is_past_incarnation(shard, origin, promised_epoch));

@@ -112,7 +112,7 @@ fn inspect(args: &Inspect) -> Outcome {
     }
     if args.filter.is_set() {
         let names = DiskNames::new(&data_dir.catalog(), config.as_ref());
-        return entries::print_rounds(&data_dir, &args.filter, &names, args.json);
+        return entries::print_write_rounds(&data_dir, &args.filter, &names, args.json);
     }
     let contents = read_contents(&mut data_dir)?;
     let names = DiskNames::new(&contents.catalog, config.as_ref());
@@ -153,11 +153,11 @@ fn check(args: &Check) -> Outcome {
 }
 
 fn read_contents(data_dir: &mut DataDirInspector) -> Result<DataDirContents, Failure> {
-    Ok(with_progress(data_dir.usage.volume_bytes, |on_progress| data_dir.read(on_progress))?)
+    Ok(with_progress(data_dir.disk_usage.volume_bytes, |on_progress| data_dir.read(on_progress))?)
 }
 
 fn read_sealed_files(data_dir: &DataDirInspector) -> Result<SealedFilesReport, VolumeError> {
-    with_progress(data_dir.usage.volume_bytes, |on_progress| {
+    with_progress(data_dir.disk_usage.volume_bytes, |on_progress| {
         SealedFilesReport::read(data_dir.volume(), on_progress)
     })
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::names::DiskNames;
 use crate::inspect::{
-    DataDirContents, DataDirInspector, FileContents, LaneContents, StoreError, StoredGroup, StoredVolume,
+    DataDirContents, DataDirInspector, FileSummary, LaneContents, StoreError, StoredGroup, StoredVolume,
 };
 
 /// Summary of one volume file.
@@ -69,21 +69,30 @@ struct RaftGroupRow {
 }
 
 fn file_rows(volume: &StoredVolume) -> Vec<FileRow> {
-    let row = |file: &FileContents| {
-        let FileContents { number, generation, bytes, used_bytes, round_range, frames, records, .. } = *file;
+    let to_file_row = |file: &FileSummary| {
+        let FileSummary {
+            number,
+            generation,
+            size_bytes,
+            used_bytes,
+            round_range,
+            frame_count,
+            record_count,
+            ..
+        } = *file;
         let (first_round, last_round) = round_range.unzip();
         FileRow {
             file: number,
             generation,
             first_round,
             last_round,
-            frames,
-            records,
+            frames: frame_count,
+            records: record_count,
             used: used_bytes,
-            bytes,
+            bytes: size_bytes,
         }
     };
-    volume.contents.files.iter().map(row).collect()
+    volume.contents.files.iter().map(to_file_row).collect()
 }
 
 fn shard_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<ShardRow> {
@@ -99,7 +108,8 @@ fn shard_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &Dis
         let stored_shard = contents.shards.get(&id).cloned().unwrap_or_default();
         let recovered_shard = recovery.shards.get(&id);
         let last_frame = recovered_shard.and_then(|recovered_shard| recovered_shard.last_header);
-        let mark = dir_contents.index.as_ref().ok().and_then(|index| index.marks.get(&id));
+        let index_applied_position =
+            dir_contents.index.as_ref().ok().and_then(|index| index.applied_marks.get(&id));
         let applied = recovered_shard.map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied_seq);
         ShardRow {
             shard: names.format_shard(id),
@@ -109,9 +119,10 @@ fn shard_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &Dis
             first_epoch: stored_shard.epochs.first().map(|(epoch, _)| epoch.0),
             last_epoch: stored_shard.epochs.last().map(|(epoch, _)| epoch.0),
             promised: recovery.promises.get(&id).map(|promise| promise.epoch.0),
-            applied: mark.map_or(applied, |mark| mark.seq.max(applied)),
-            truncations: stored_shard.truncations,
-            frames: stored_shard.frames,
+            applied: index_applied_position
+                .map_or(applied, |index_applied_position| index_applied_position.seq.max(applied)),
+            truncations: stored_shard.truncation_count,
+            frames: stored_shard.frame_count,
             bytes: stored_shard.bytes,
             doubt: dir_contents.open_plans.get(&id).and_then(|opening| opening.doubt_from),
         }
@@ -122,22 +133,23 @@ fn shard_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &Dis
 fn lane_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<LaneRow> {
     let indexed_lanes = dir_contents.index.as_ref().ok().map(|index| &index.lanes);
     let row = |(lane, stored_lane): (&Lane, &LaneContents)| {
-        let state = indexed_lanes.and_then(|lanes| lanes.get(lane));
+        let indexed_lane = indexed_lanes.and_then(|lanes| lanes.get(lane));
         LaneRow {
             stream: lane.stream.0,
             name: names.format_stream(lane.stream),
             partition: lane.partition.0,
             origin: names.format_origin(lane.origin),
             shard: names.format_shard(stored_lane.shard),
-            start: state.map_or(stored_lane.start, |state| state.start.max(stored_lane.start)),
+            start: indexed_lane
+                .map_or(stored_lane.start, |indexed_lane| indexed_lane.start.max(stored_lane.start)),
             end: stored_lane.end,
-            indexed: state.map_or(Offset::ZERO, |state| state.end),
+            indexed: indexed_lane.map_or(Offset::ZERO, |indexed_lane| indexed_lane.end),
         }
     };
     volume.contents.lanes.iter().map(row).collect()
 }
 
-fn to_group_row<M>(group: &StoredGroup<M>) -> RaftGroupRow {
+fn to_raft_group_row<M>(group: &StoredGroup<M>) -> RaftGroupRow {
     let StoredGroup { term, appended_entries, purged_entries, applied_entries, .. } = *group;
     RaftGroupRow { term, entries: appended_entries, purged: purged_entries, applied: applied_entries }
 }
@@ -151,18 +163,18 @@ fn region_name(data_dir: &DataDirInspector, dir_contents: &DataDirContents) -> O
 
 /// Returns the summary as JSON. An unreadable part becomes an object with an `error` field.
 pub fn to_json(data_dir: &DataDirInspector, dir_contents: &DataDirContents, names: &DiskNames) -> Value {
-    fn or_error(value: Result<Value, String>) -> Value {
+    fn value_or_error_json(value: Result<Value, String>) -> Value {
         value.unwrap_or_else(|reason| json!({ "error": reason }))
     }
-    fn group_json<M>(stored: &Result<Option<StoredGroup<M>>, StoreError>) -> Value {
-        or_error(
+    fn raft_group_json<M>(stored: &Result<Option<StoredGroup<M>>, StoreError>) -> Value {
+        value_or_error_json(
             stored
                 .as_ref()
-                .map(|stored| json!(stored.as_ref().map(to_group_row)))
+                .map(|stored| json!(stored.as_ref().map(to_raft_group_row)))
                 .map_err(ToString::to_string),
         )
     }
-    let (identity, disk_usage) = (&data_dir.identity, &data_dir.usage);
+    let (identity, disk_usage) = (&data_dir.identity, &data_dir.disk_usage);
     let volume = dir_contents.volume.as_ref().map(|volume| {
         json!({
             "files": file_rows(volume),
@@ -176,21 +188,21 @@ pub fn to_json(data_dir: &DataDirInspector, dir_contents: &DataDirContents, name
         "node": identity.node,
         "region": region_name(data_dir, dir_contents),
         "disk": identity.disk,
-        "boots": or_error(data_dir.last_boot.as_ref().map(|boot| json!(boot)).map_err(ToString::to_string)),
+        "boots": value_or_error_json(data_dir.last_boot.as_ref().map(|boot| json!(boot)).map_err(ToString::to_string)),
         "running": data_dir.lock_holder,
         "removed": data_dir.is_removed,
         "bytes": { "volume": disk_usage.volume_bytes, "index": disk_usage.index_bytes, "raft": disk_usage.raft_log_bytes, "free": disk_usage.free_bytes, "disk": disk_usage.capacity_bytes },
-        "index_format": or_error(dir_contents.index.as_ref().map(|index| json!(index.format)).map_err(ToString::to_string)),
-        "catalog": group_json(&dir_contents.catalog),
-        "placement": group_json(&dir_contents.placement),
-        "volume": or_error(volume.map_err(ToString::to_string)),
+        "index_format": value_or_error_json(dir_contents.index.as_ref().map(|index| json!(index.format)).map_err(ToString::to_string)),
+        "catalog": raft_group_json(&dir_contents.catalog),
+        "placement": raft_group_json(&dir_contents.placement),
+        "volume": value_or_error_json(volume.map_err(ToString::to_string)),
     })
 }
 
 /// Formats the summary as text.
 pub fn render(data_dir: &DataDirInspector, dir_contents: &DataDirContents, names: &DiskNames) -> Page {
     let mut page = Page::default();
-    let (identity, disk_usage) = (&data_dir.identity, &data_dir.usage);
+    let (identity, disk_usage) = (&data_dir.identity, &data_dir.disk_usage);
     let region =
         region_name(data_dir, dir_contents).map(|name| format!(" of region {name}")).unwrap_or_default();
     page.line(format_args!("node {}{region}, cluster {}", identity.node, identity.cluster));
@@ -231,7 +243,7 @@ pub fn render(data_dir: &DataDirInspector, dir_contents: &DataDirContents, names
 }
 
 fn format_raft_group<M>(stored_group: &Result<Option<StoredGroup<M>>, StoreError>) -> String {
-    match stored_group.as_ref().map(|stored_group| stored_group.as_ref().map(to_group_row)) {
+    match stored_group.as_ref().map(|stored_group| stored_group.as_ref().map(to_raft_group_row)) {
         Ok(Some(RaftGroupRow { term, entries, purged, applied })) => {
             let purged_note = if purged > 0 {
                 format!(" (the first {purged} compacted into a snapshot)")
@@ -254,7 +266,7 @@ fn format_range<T: PartialEq + std::fmt::Display>(first: Option<T>, last: Option
     }
 }
 
-fn or_dash(value: Option<impl std::fmt::Display>) -> String {
+fn display_or_dash(value: Option<impl std::fmt::Display>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
@@ -267,7 +279,7 @@ fn append_file_table(page: &mut Page, rows: &[FileRow]) {
         page.line(format_args!(
             "{:>6} {:>10} {:>17} {:>9} {:>9} {:>10} {:>10}",
             row.file,
-            or_dash(row.generation),
+            display_or_dash(row.generation),
             format_range(row.first_round, row.last_round),
             row.frames,
             row.records,
@@ -292,11 +304,11 @@ fn append_shard_table(page: &mut Page, rows: &[ShardRow]) {
             row.shard,
             format_range(row.first, row.last),
             format_range(row.first_epoch, row.last_epoch),
-            or_dash(row.promised),
+            display_or_dash(row.promised),
             row.applied,
             row.truncations,
             human::bytes(row.bytes),
-            or_dash(row.last_ms.map(timestamp::format_utc)),
+            display_or_dash(row.last_ms.map(timestamp::format_utc)),
             doubt.unwrap_or_default()
         ));
     }

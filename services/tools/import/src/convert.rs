@@ -18,8 +18,8 @@ use crate::offset_map::{KafkaOffset, OffsetRun};
 
 /// Consecutive batches smaller than this are merged.
 const SMALL_BATCH_BYTES: usize = 4 * 1024;
-/// Size limit of a re-encoded batch. Together with `MAX_REBUILT_BATCH_EVENTS`, it keeps the offset runs of one publish
-/// request small enough for one journal entry.
+/// Size limit of a re-encoded batch. With `MAX_REBUILT_BATCH_EVENTS`, this limit ensures that the Kafka offsets of one
+/// publish request fit in one entry of the import journal.
 const MAX_REBUILT_BATCH_BYTES: usize = 256 * 1024;
 const MAX_REBUILT_BATCH_EVENTS: u32 = 4000;
 /// Lenient limits for decoding Kafka's batches. Events over Meridian's limits are detected when they are re-encoded.
@@ -44,14 +44,14 @@ pub(crate) struct FetchedRecords {
 pub(crate) struct ConvertedBatch {
     pub batch: Bytes,
     pub event_count: u32,
-    /// The Kafka offsets of the batch's events, as runs of consecutive offsets. The first event in the batch has number
-    /// 0.
+    /// The Kafka offsets of the batch's events, as runs of consecutive offsets. Event indexes in the runs are relative
+    /// to the start of the batch.
     pub offset_runs: Vec<OffsetRun>,
 }
 
 /// The result of converting one fetch.
 #[derive(Debug, Default)]
-pub(crate) struct Conversion {
+pub(crate) struct ConvertedFetch {
     pub batches: Vec<ConvertedBatch>,
     /// The offset from which to fetch next.
     pub next_offset: KafkaOffset,
@@ -82,23 +82,25 @@ pub(crate) fn convert(
     start_offset: KafkaOffset,
     max_event_bytes: usize,
     skip_oversized: bool,
-) -> Conversion {
-    let (conversion, limits) = (
-        Conversion { next_offset: start_offset, ..Conversion::default() },
+) -> ConvertedFetch {
+    let (output, limits) = (
+        ConvertedFetch { next_offset: start_offset, ..ConvertedFetch::default() },
         Limits { event_bytes: max_event_bytes, ..Limits::DEFAULT },
     );
-    let mut converter = Converter { conversion, open_batch: None, limits, skip_oversized };
-    let failure = converter.convert_all(fetched).err();
+    let mut converter = Converter { output, open_batch: None, limits, skip_oversized };
+    let convert_error = converter.convert_all(fetched).err();
     match converter.finish_open_batch() {
-        Ok(()) => Conversion { error: failure, ..converter.conversion },
-        Err(error) => {
-            Conversion { next_offset: start_offset, error: Some(error.into()), ..Conversion::default() }
-        }
+        Ok(()) => ConvertedFetch { error: convert_error, ..converter.output },
+        Err(error) => ConvertedFetch {
+            next_offset: start_offset,
+            error: Some(error.into()),
+            ..ConvertedFetch::default()
+        },
     }
 }
 
 struct Converter {
-    conversion: Conversion,
+    output: ConvertedFetch,
     /// The batch that is being re-encoded, and the Kafka offsets of its events.
     open_batch: Option<(BatchBuilder, Vec<OffsetRun>)>,
     /// The destination stream's limits.
@@ -118,32 +120,33 @@ impl Converter {
             if batch.get(layout::MAGIC).is_some_and(|magic| *magic < layout::MAGIC_V2) {
                 return Err(ConvertError::OldFormat);
             }
-            let view = BatchView::new(&batch)?;
-            let first_offset = KafkaOffset(view.base_offset().0);
+            let batch_view = BatchView::new(&batch)?;
+            let first_offset = KafkaOffset(batch_view.base_offset().0);
             let end_offset =
-                first_offset.plus(u64::from(view.last_offset_delta().max(0).cast_unsigned()) + 1);
+                first_offset.plus(u64::from(batch_view.last_offset_delta().max(0).cast_unsigned()) + 1);
             while let Some((producer, _)) =
                 aborted_transactions.pop_if(|(_, first_offset)| *first_offset < end_offset)
             {
                 aborted_producers.insert(producer);
             }
-            let is_aborted = view.is_transactional() && aborted_producers.contains(&view.producer_id());
-            if view.is_control() {
-                aborted_producers.remove(&view.producer_id());
-            } else if !is_aborted && end_offset > self.conversion.next_offset && view.records_count() > 0 {
+            let is_aborted =
+                batch_view.is_transactional() && aborted_producers.contains(&batch_view.producer_id());
+            if batch_view.is_control() {
+                aborted_producers.remove(&batch_view.producer_id());
+            } else if !is_aborted && end_offset > self.output.next_offset && batch_view.records_count() > 0 {
                 let can_merge = self.open_batch.is_some()
                     || first_batch_len(&records)
                         .is_some_and(|next_batch_len| next_batch_len < SMALL_BATCH_BYTES);
                 let can_reuse =
-                    first_offset >= self.conversion.next_offset && !(length < SMALL_BATCH_BYTES && can_merge);
+                    first_offset >= self.output.next_offset && !(length < SMALL_BATCH_BYTES && can_merge);
                 if !(can_reuse && self.try_reuse_batch(&batch, first_offset)?) {
-                    let codec = view.codec().unwrap_or_default();
+                    let codec = batch_view.codec().unwrap_or_default();
                     decode_foreign(&batch, &DECODE_LIMITS)?
                         .iter()
                         .try_for_each(|record| self.push_record(record, codec))?;
                 }
             }
-            self.conversion.next_offset = self.conversion.next_offset.max(end_offset);
+            self.output.next_offset = self.output.next_offset.max(end_offset);
         }
         Ok(())
     }
@@ -155,7 +158,7 @@ impl Converter {
             return Ok(false);
         };
         self.finish_open_batch()?;
-        self.conversion.batches.push(ConvertedBatch {
+        self.output.batches.push(ConvertedBatch {
             batch,
             event_count: info.events,
             offset_runs: vec![OffsetRun(0, first_offset)],
@@ -165,16 +168,16 @@ impl Converter {
 
     fn push_record(&mut self, Record { offset, event }: &Record, codec: Codec) -> Result<(), ConvertError> {
         let offset = KafkaOffset(offset.0);
-        if offset < self.conversion.next_offset {
+        if offset < self.output.next_offset {
             return Ok(());
         }
         let (bytes, headers) = (event.bytes(), event.headers.len());
         if bytes > self.limits.event_bytes || headers > self.limits.event_headers {
             if !self.skip_oversized {
-                self.conversion.next_offset = offset;
+                self.output.next_offset = offset;
                 return Err(ConvertError::TooLarge { bytes, headers });
             }
-            self.conversion.skipped_offsets.push(offset);
+            self.output.skipped_offsets.push(offset);
         } else {
             if bytes > EVENT_BYTES {
                 // Finish the open batch first, because a large event may need a batch of its own.
@@ -182,24 +185,21 @@ impl Converter {
             }
             let new_open_batch = || (BatchBuilder::new(codec).with_limits(self.limits), Vec::new());
             let (builder, offset_runs) = self.open_batch.get_or_insert_with(new_open_batch);
-            OffsetRun(builder.events().into(), offset).append_to(offset_runs);
+            OffsetRun(builder.event_count().into(), offset).append_to(offset_runs);
             builder.push(event)?;
-            if builder.bytes() >= MAX_REBUILT_BATCH_BYTES || builder.events() >= MAX_REBUILT_BATCH_EVENTS {
+            if builder.bytes() >= MAX_REBUILT_BATCH_BYTES || builder.event_count() >= MAX_REBUILT_BATCH_EVENTS
+            {
                 self.finish_open_batch()?;
             }
         }
-        self.conversion.next_offset = offset.plus(1);
+        self.output.next_offset = offset.plus(1);
         Ok(())
     }
 
     fn finish_open_batch(&mut self) -> Result<(), BatchError> {
         if let Some((builder, offset_runs)) = self.open_batch.take() {
-            let event_count = builder.events();
-            self.conversion.batches.push(ConvertedBatch {
-                batch: builder.build()?,
-                event_count,
-                offset_runs,
-            });
+            let event_count = builder.event_count();
+            self.output.batches.push(ConvertedBatch { batch: builder.build()?, event_count, offset_runs });
         }
         Ok(())
     }

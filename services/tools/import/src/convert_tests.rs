@@ -9,7 +9,11 @@ use meridian_types::limits::LARGE_EVENT_BYTES;
 use super::*;
 
 /// Encodes a batch with the `kafka_protocol` crate. Each event's value is its offset.
-fn encode_batch(offsets: &[i64], compression: Compression, change: impl Fn(&mut records::Record)) -> Vec<u8> {
+fn encode_batch(
+    offsets: &[i64],
+    compression: Compression,
+    modify_record: impl Fn(&mut records::Record),
+) -> Vec<u8> {
     let record = |offset: &i64| {
         let mut record = records::Record {
             transactional: false,
@@ -26,7 +30,7 @@ fn encode_batch(offsets: &[i64], compression: Compression, change: impl Fn(&mut 
             value: Some(offset.to_string().into()),
             headers: Default::default(),
         };
-        change(&mut record);
+        modify_record(&mut record);
         record
     };
     let (encoded_records, mut bytes): (Vec<_>, _) = (offsets.iter().map(record).collect(), BytesMut::new());
@@ -49,7 +53,7 @@ fn transactional_batch(producer: i64, offsets: &[i64], is_marker: bool) -> Vec<u
     })
 }
 
-fn convert_batches(batches: &[Vec<u8>], start_offset: u64) -> Conversion {
+fn convert_batches(batches: &[Vec<u8>], start_offset: u64) -> ConvertedFetch {
     convert(
         FetchedRecords { records: batches.concat().into(), aborted_transactions: Vec::new() },
         KafkaOffset(start_offset),
@@ -58,7 +62,7 @@ fn convert_batches(batches: &[Vec<u8>], start_offset: u64) -> Conversion {
     )
 }
 
-fn decoded_events(conversion: &Conversion) -> Vec<Event> {
+fn decoded_events(conversion: &ConvertedFetch) -> Vec<Event> {
     let records = conversion
         .batches
         .iter()
@@ -67,16 +71,16 @@ fn decoded_events(conversion: &Conversion) -> Vec<Event> {
 }
 
 /// Returns the Kafka offsets of the converted events, and asserts that each equals its event's value.
-fn checked_kafka_offsets(conversion: &Conversion) -> Vec<u64> {
+fn checked_kafka_offsets(conversion: &ConvertedFetch) -> Vec<u64> {
     let batch_offsets = |converted: &ConvertedBatch| {
-        let offset_of = |event_number| {
+        let kafka_offset_of = |event_number| {
             converted
                 .offset_runs
                 .iter()
                 .rfind(|run| run.0 <= event_number)
                 .map(|run| run.1.0 + event_number - run.0)
         };
-        (0..u64::from(converted.event_count)).filter_map(offset_of).collect::<Vec<u64>>()
+        (0..u64::from(converted.event_count)).filter_map(kafka_offset_of).collect::<Vec<u64>>()
     };
     let offsets: Vec<u64> = conversion.batches.iter().flat_map(batch_offsets).collect();
     let values: Vec<_> = decoded_events(conversion).into_iter().map(|event| event.value.unwrap()).collect();
@@ -85,7 +89,7 @@ fn checked_kafka_offsets(conversion: &Conversion) -> Vec<u64> {
 }
 
 #[test]
-fn preserves_records_and_removes_holes_for_every_codec() {
+fn preserves_records_and_closes_offset_gaps_for_every_codec() {
     use Compression::{Gzip, Lz4, None, Snappy, Zstd};
     for compression in [None, Gzip, Snappy, Lz4, Zstd] {
         let contiguous_log = [encode_batch(&[5, 6, 7], compression, |record| record.transactional = true)];
@@ -102,7 +106,7 @@ fn preserves_records_and_removes_holes_for_every_codec() {
 
 #[test]
 fn copies_only_committed_events() {
-    let log = [
+    let kafka_batches = [
         transactional_batch(1, &[10, 11], false),
         transactional_batch(2, &[12], false),
         plain_batch(&[13]),
@@ -116,7 +120,7 @@ fn copies_only_committed_events() {
     // Producer 1's aborted transaction started before the fetch offset.
     let aborted_transactions = vec![(ProducerId(2), KafkaOffset(18)), (ProducerId(1), KafkaOffset(4))];
     let conversion = convert(
-        FetchedRecords { records: log.concat().into(), aborted_transactions },
+        FetchedRecords { records: kafka_batches.concat().into(), aborted_transactions },
         KafkaOffset(10),
         EVENT_BYTES,
         false,
@@ -139,8 +143,9 @@ fn defers_truncated_batch() {
 
 #[test]
 fn preserves_tombstones_duplicate_headers_and_append_times() {
-    let header = |value: Option<&'static str>| Header { key: "h".to_owned(), value: value.map(Bytes::from) };
-    let headers = vec![header(Some("")), header(None)];
+    let new_header =
+        |value: Option<&'static str>| Header { key: "h".to_owned(), value: value.map(Bytes::from) };
+    let headers = vec![new_header(Some("")), new_header(None)];
     let event = Event { key: Some("k".into()), value: None, headers, timestamp: Timestamp(5) };
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&event).unwrap();
@@ -154,42 +159,52 @@ fn preserves_tombstones_duplicate_headers_and_append_times() {
         [Event { timestamp: Timestamp(99), ..event }]
     );
 
-    let no_timestamp = encode_batch(&[0], Compression::None, |record| record.timestamp = -1);
-    assert_eq!(decoded_events(&convert_batches(&[no_timestamp], 0))[0].timestamp, Timestamp(0));
+    let batch_without_timestamp = encode_batch(&[0], Compression::None, |record| record.timestamp = -1);
+    assert_eq!(decoded_events(&convert_batches(&[batch_without_timestamp], 0))[0].timestamp, Timestamp(0));
 }
 
 #[test]
 fn stops_at_or_skips_oversized_event() {
-    let log = [encode_batch(&[0, 1, 2], Compression::Lz4, |record| {
+    let kafka_batches = [encode_batch(&[0, 1, 2], Compression::Lz4, |record| {
         record.key = (record.offset == 1).then(|| vec![0; 1 << 20].into());
     })];
-    let without_skip = convert_batches(&log, 0);
-    assert_eq!((checked_kafka_offsets(&without_skip), without_skip.next_offset), (vec![0], KafkaOffset(1)));
-    assert_eq!(without_skip.error, Some(ConvertError::TooLarge { bytes: (1 << 20) + 1, headers: 0 }));
-    let with_skip = convert(
-        FetchedRecords { records: log.concat().into(), aborted_transactions: Vec::new() },
+    let conversion_without_skip = convert_batches(&kafka_batches, 0);
+    assert_eq!(
+        (checked_kafka_offsets(&conversion_without_skip), conversion_without_skip.next_offset),
+        (vec![0], KafkaOffset(1))
+    );
+    assert_eq!(
+        conversion_without_skip.error,
+        Some(ConvertError::TooLarge { bytes: (1 << 20) + 1, headers: 0 })
+    );
+    let conversion_with_skip = convert(
+        FetchedRecords { records: kafka_batches.concat().into(), aborted_transactions: Vec::new() },
         KafkaOffset(0),
         EVENT_BYTES,
         true,
     );
     assert_eq!(
-        (checked_kafka_offsets(&with_skip), with_skip.skipped_offsets),
+        (checked_kafka_offsets(&conversion_with_skip), conversion_with_skip.skipped_offsets),
         (vec![0, 2], vec![KafkaOffset(1)])
     );
 }
 
 #[test]
 fn copies_large_events_within_raised_limit() {
-    let with_key = |offsets: &[i64], bytes: usize| {
+    let batch_with_key_size = |offsets: &[i64], bytes: usize| {
         encode_batch(offsets, Compression::None, |record| record.key = Some(vec![0; bytes].into()))
     };
     // The first batch is reused unchanged. The second has offset gaps, so it is re-encoded, and its events do not fit
     // in one batch.
-    let with_holes = encode_batch(&[1, 3], Compression::None, |record| {
+    let batch_with_offset_gaps = encode_batch(&[1, 3], Compression::None, |record| {
         record.key = Some(vec![0; if record.offset == 1 { 100_000 } else { LARGE_EVENT_BYTES - 1 }].into());
     });
-    let log = [with_key(&[0], 5 << 20), with_holes, with_key(&[4], LARGE_EVENT_BYTES)];
-    let fetched = FetchedRecords { records: log.concat().into(), aborted_transactions: Vec::new() };
+    let kafka_batches = [
+        batch_with_key_size(&[0], 5 << 20),
+        batch_with_offset_gaps,
+        batch_with_key_size(&[4], LARGE_EVENT_BYTES),
+    ];
+    let fetched = FetchedRecords { records: kafka_batches.concat().into(), aborted_transactions: Vec::new() };
     let conversion = convert(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false);
     assert_eq!(checked_kafka_offsets(&conversion), [0, 1, 3]);
     assert_eq!(conversion.error, Some(ConvertError::TooLarge { bytes: LARGE_EVENT_BYTES + 1, headers: 0 }));

@@ -23,15 +23,15 @@ pub(crate) async fn copy_from_broker(
     broker: BrokerId,
     copiers: watch::Receiver<PartitionCopiers>,
 ) -> ImportError {
-    let mut rotation = 0_usize;
+    let mut fetch_count = 0_usize;
     loop {
         let mut partitions: PartitionCopiers =
             copiers.borrow().iter().filter(|copier| copier.state().leader == Some(broker)).cloned().collect();
         // Rotate the partition order, because Kafka returns an oversized batch only for the first partition in a
         // fetch.
-        rotation = rotation.wrapping_add(1);
-        let first_index = rotation.checked_rem(partitions.len()).unwrap_or_default();
-        partitions.rotate_left(first_index);
+        fetch_count = fetch_count.wrapping_add(1);
+        let first_partition_index = fetch_count.checked_rem(partitions.len()).unwrap_or_default();
+        partitions.rotate_left(first_partition_index);
         match fetch_and_store(&context, broker, &partitions).await {
             Ok(true) => {}
             Ok(false) => tokio::time::sleep(IDLE_BACKOFF).await,
@@ -68,7 +68,7 @@ async fn fetch_and_store(
         .zip(results)
         .map(|((copier, request), result)| copier.on_fetch(request.2, result))
         .collect();
-    let successes: Vec<bool> =
+    let partition_is_readable: Vec<bool> =
         stream::iter(store_futures).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await?;
-    Ok(has_records || !successes.contains(&false))
+    Ok(has_records || !partition_is_readable.contains(&false))
 }

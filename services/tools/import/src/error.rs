@@ -34,7 +34,7 @@ pub enum ImportError {
 }
 
 /// Converts a rejection with `not_found_reason` into `Ok(None)`.
-pub(crate) fn none_if<T>(
+pub(crate) fn none_if_not_found<T>(
     not_found_reason: Reason,
     result: Result<T, SdkError>,
 ) -> Result<Option<T>, SdkError> {

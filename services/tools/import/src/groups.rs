@@ -101,16 +101,21 @@ impl GroupSync {
         self.groups_with_meridian_members.retain(|group_key| meridian_groups.contains_key(group_key));
         self.switched_groups.retain(|group_key| meridian_groups.contains_key(group_key));
         self.groups_with_meridian_members.extend(
-            meridian_groups.iter().filter(|(_, (members, _))| *members > 0).map(|(group_key, _)| group_key.clone()),
+            meridian_groups
+                .iter()
+                .filter(|(_, (members, _))| *members > 0)
+                .map(|(group_key, _)| group_key.clone()),
         );
 
         // Evict cached lane starts that have expired, or whose stream has other publishers. In a stream with other
         // publishers, a group's imported position stops advancing, so retention can overtake it.
         let streams_with_other_publishers =
             copiers.values().filter(|(copier, _)| copier.state().tail.first_mixed_offset.is_some());
-        let streams_with_other_publishers: HashSet<&str> = streams_with_other_publishers.map(|(copier, _)| copier.stream.as_str()).collect();
+        let streams_with_other_publishers: HashSet<&str> =
+            streams_with_other_publishers.map(|(copier, _)| copier.stream.as_str()).collect();
         self.lane_starts_cache.retain(|stream, (fetched_at, _)| {
-            fetched_at.elapsed() < POSITION_SYNC_INTERVAL && !streams_with_other_publishers.contains(stream.as_str())
+            fetched_at.elapsed() < POSITION_SYNC_INTERVAL
+                && !streams_with_other_publishers.contains(stream.as_str())
         });
 
         let kafka_group_ids: HashSet<String> = groups.iter().map(|group| group.name.clone()).collect();
@@ -120,7 +125,8 @@ impl GroupSync {
                 statuses.push(GroupStatus { kafka_group_id: name, state: GroupState::Unknown, has_members });
                 continue;
             }
-            let (mut positions_by_stream, mut is_awaiting_copy) = (BTreeMap::<&str, GroupPositions>::new(), false);
+            let (mut positions_by_stream, mut is_awaiting_copy) =
+                (BTreeMap::<&str, GroupPositions>::new(), false);
             for (partition_id, CommittedOffset { next_offset, metadata }) in positions {
                 let Some((copier, end)) = copiers.get(&partition_id) else { continue };
                 is_awaiting_copy |= copier.state().next_kafka_offset < next_offset.min(*end);
@@ -146,7 +152,10 @@ impl GroupSync {
                 let is_behind_retention = !self.switched_groups.contains(&group_key)
                     && clamp_to_retained(&mut desired_positions, self.lane_starts(context, stream).await?);
                 let scope = selection.is_global_group(&name).then_some(GroupScope::Global);
-                if !self.set_positions(context, group_key.clone(), scope, desired_positions, has_members).await? {
+                if !self
+                    .set_positions(context, group_key.clone(), scope, desired_positions, has_members)
+                    .await?
+                {
                     has_moved = true;
                 } else if is_behind_retention && self.warned_lagging_groups.insert(group_key) {
                     context.warn(format!(
@@ -200,9 +209,11 @@ impl GroupSync {
             return Ok(false);
         }
         let had_meridian_members = self.groups_with_meridian_members.contains(&group_key);
-        let is_up_to_date = self.last_set_positions.get(&group_key).is_some_and(|(offsets, last_positions)| {
-            *last_positions == desired_positions || (can_defer && offsets.elapsed() < POSITION_SYNC_INTERVAL)
-        });
+        let is_up_to_date =
+            self.last_set_positions.get(&group_key).is_some_and(|(offsets, last_positions)| {
+                *last_positions == desired_positions
+                    || (can_defer && offsets.elapsed() < POSITION_SYNC_INTERVAL)
+            });
         let Some(first_lane) =
             desired_positions.keys().next().copied().filter(|_| had_meridian_members || !is_up_to_date)
         else {
@@ -261,9 +272,10 @@ impl GroupSync {
             .iter()
             .for_each(|(lane, (next_offset, _))| cursor.set(lane.origin, lane.partition, *next_offset));
         let commit_metadata = desired_positions.iter().filter(|(_, (_, note))| !note.is_empty());
-        let commit_metadata =
-            commit_metadata.map(|(lane, (_, note))| v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
-        let were_positions_set = admin.set_positions(stream, group, &cursor, commit_metadata.collect()).await?;
+        let commit_metadata = commit_metadata
+            .map(|(lane, (_, note))| v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
+        let were_positions_set =
+            admin.set_positions(stream, group, &cursor, commit_metadata.collect()).await?;
         if were_positions_set {
             journal.append(target, to_journal_record(offsets, false)).await?;
             self.last_set_positions.insert(group_key, (Instant::now(), desired_positions));
@@ -360,8 +372,9 @@ mod tests {
 
     #[test]
     fn publishers_cannot_switch_while_groups_read_from_kafka() {
-        let blocks_publishers =
-            |state, has_members| GroupStatus { kafka_group_id: String::new(), state, has_members }.blocks_publisher_switch();
+        let blocks_publishers = |state, has_members| {
+            GroupStatus { kafka_group_id: String::new(), state, has_members }.blocks_publisher_switch()
+        };
         assert!(
             blocks_publishers(GroupState::Queue, true)
                 && blocks_publishers(GroupState::BadName, true)

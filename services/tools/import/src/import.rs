@@ -19,7 +19,7 @@ use crate::journal_entry::{JournalRecord, SourceTopic};
 use crate::kafka::{OffsetSpec, Topic, TopicPartition};
 use crate::offset_map::KafkaOffset;
 use crate::partition::{ImportContext, PartitionCopier};
-use crate::plan::{ImportPlan, Planner, DestinationState, TopicPlan, topic_partitions};
+use crate::plan::{DestinationState, ImportPlan, Planner, TopicPlan, topic_partitions};
 use crate::readiness::{Phase, PhaseInputs};
 use crate::{ImportError, MAX_CONCURRENT_CALLS};
 
@@ -163,7 +163,9 @@ impl Import {
                 let oldest_read_error =
                     self.partitions.borrow().iter().filter_map(|copier| copier.state().read_error).min();
                 // Ignore brief errors, such as those from a leader change.
-                match oldest_read_error.filter(|(failing_since, _)| failing_since.elapsed() > 2 * POLL_INTERVAL) {
+                match oldest_read_error
+                    .filter(|(failing_since, _)| failing_since.elapsed() > 2 * POLL_INTERVAL)
+                {
                     Some(failure) => failure,
                     None => return Ok(Ok(progress)),
                 }
@@ -460,7 +462,8 @@ fn topic_progress(
             (stable_offsets.get(&copier.topic_partition), end_offsets.get(&copier.topic_partition))
         {
             progress.uncopied_offsets += copier_state.next_kafka_offset.distance_to(*end);
-            progress.uncommitted_offsets += copier_state.next_kafka_offset.max(*stable_offsets).distance_to(*end);
+            progress.uncommitted_offsets +=
+                copier_state.next_kafka_offset.max(*stable_offsets).distance_to(*end);
         }
     }
     progress

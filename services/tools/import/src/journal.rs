@@ -51,7 +51,9 @@ impl Journal {
 
     /// Reads the journal entries that other import runs have appended since the last read.
     pub async fn refresh(&self) -> Result<(), ImportError> {
-        let Some(latest) = none_if_not_found(Reason::StreamNotFound, self.client.latest(JOURNAL_STREAM).await)? else {
+        let Some(latest) =
+            none_if_not_found(Reason::StreamNotFound, self.client.latest(JOURNAL_STREAM).await)?
+        else {
             return Ok(());
         };
         self.read_until(latest.confirmed, latest.cursor.next(latest.confirmed, Partition(0))).await

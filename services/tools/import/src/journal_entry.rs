@@ -24,11 +24,10 @@ pub(crate) enum JournalRecord {
     Takes(SourceTopic),
     /// The Kafka offsets of the events that the run is about to store.
     Offsets { partition: Partition, steps: Vec<OffsetRun> },
-    /// Cancels the last `Offsets` record, because the previous import run had already stored the events that it
-    /// describes.
+    /// Cancels the last `Offsets` record, because the previous import run had already stored those events.
     Undo { partition: Partition },
-    /// Checkpoint: exactly `copied` events are copied, until a `Stores` record follows. Needed once retention has
-    /// deleted the batches from which the count is normally derived.
+    /// A checkpoint: exactly `copied` events have been copied. The count is normally derived from the stored batches,
+    /// so this record is needed once retention deletes them. A later `Stores` record makes the count inexact.
     Rests { partition: Partition, copied: u64 },
     /// More events are about to be stored, so the count in the last `Rests` checkpoint is no longer exact.
     Stores { partition: Partition },
@@ -50,12 +49,13 @@ pub(crate) struct CopiedCount {
 pub(crate) struct GroupRecord {
     /// The group's creation time, which distinguishes it from a deleted group with the same name.
     pub created_ms: u64,
-    /// The group's offsets that an import set. During an update, contains both the old and the new offsets.
+    /// The offsets that an import set for the group. While they are being updated, contains both the old and the new
+    /// offsets.
     pub at: Vec<(Partition, Offset)>,
     pub has_moved: bool,
 }
 
-/// Identifies a Kafka topic, as distinct from any other with the same name.
+/// Identifies a Kafka topic by cluster, name and topic id, so that a recreated topic counts as a different one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SourceTopic {
     pub cluster: String,
@@ -65,7 +65,8 @@ pub(crate) struct SourceTopic {
 }
 
 impl SourceTopic {
-    /// Returns why an import from this topic cannot resume from `current`, or `None` if they are the same topic.
+    /// Returns why the import of this topic cannot be resumed with the topic `current`, or `None` if both are the same
+    /// topic.
     pub fn mismatch_reason(&self, current: &Self) -> Option<String> {
         if self.cluster != current.cluster {
             Some(format!("the stream was imported from another Kafka cluster ({})", self.cluster))
@@ -81,7 +82,7 @@ impl SourceTopic {
 
 /// The journal's state for one stream.
 #[derive(Debug)]
-pub(crate) struct StreamState {
+pub(crate) struct JournalStreamState {
     pub owner_run_id: Uuid,
     pub source: SourceTopic,
     pub offset_maps: HashMap<Partition, OffsetMap>,
@@ -91,10 +92,10 @@ pub(crate) struct StreamState {
 
 /// The journal's state for all streams.
 #[derive(Debug, Default)]
-pub(crate) struct JournalState(HashMap<StreamId, StreamState>);
+pub(crate) struct JournalState(HashMap<StreamId, JournalStreamState>);
 
 impl JournalState {
-    pub fn stream(&self, stream: StreamId) -> Option<&StreamState> {
+    pub fn stream(&self, stream: StreamId) -> Option<&JournalStreamState> {
         self.0.get(&stream)
     }
 
@@ -120,11 +121,13 @@ impl JournalState {
                 let (offset_maps, copied_counts, groups) = previous_state
                     .map(|state| (state.offset_maps, state.copied_counts, state.groups))
                     .unwrap_or_default();
-                self.0
-                    .insert(stream, StreamState { owner_run_id, source, offset_maps, copied_counts, groups });
+                self.0.insert(
+                    stream,
+                    JournalStreamState { owner_run_id, source, offset_maps, copied_counts, groups },
+                );
             }
             (JournalRecord::Offsets { partition, steps }, Some(owned_stream)) => {
-                owned_stream.offset_maps.entry(partition).or_default().apply(&steps);
+                owned_stream.offset_maps.entry(partition).or_default().apply_runs(&steps);
             }
             (JournalRecord::Undo { partition }, Some(owned_stream)) => {
                 owned_stream.offset_maps.entry(partition).or_default().undo()
@@ -135,8 +138,8 @@ impl JournalState {
             (JournalRecord::Stores { partition }, Some(owned_stream)) => {
                 owned_stream.copied_counts.entry(partition).or_default().is_exact = false
             }
-            (JournalRecord::Group { name, is }, Some(owned_stream)) => {
-                owned_stream.groups.insert(name, is);
+            (JournalRecord::Group { name, is: group_record }, Some(owned_stream)) => {
+                owned_stream.groups.insert(name, group_record);
             }
             (_, None) => {}
         }
@@ -155,12 +158,17 @@ mod tests {
     #[test]
     fn ignores_entries_of_superseded_run() {
         let mut journal = JournalState::default();
-        let offsets = |number, kafka_offset| JournalRecord::Offsets {
+        let new_offsets_record = |number, kafka_offset| JournalRecord::Offsets {
             partition: Partition(0),
             steps: vec![OffsetRun(number, KafkaOffset(kafka_offset))],
         };
-        let claim = JournalRecord::Takes(source_topic(1));
-        for (run, says) in [(1, claim.clone()), (1, offsets(0, 5)), (2, claim), (1, offsets(3, 50))] {
+        let ownership_claim = JournalRecord::Takes(source_topic(1));
+        for (run, says) in [
+            (1, ownership_claim.clone()),
+            (1, new_offsets_record(0, 5)),
+            (2, ownership_claim),
+            (1, new_offsets_record(3, 50)),
+        ] {
             journal.apply(JournalEntry { run: Uuid::from_u128(run), stream: StreamId(9), says });
         }
         let state = journal.stream(StreamId(9)).unwrap();
@@ -176,10 +184,10 @@ mod tests {
 
     #[test]
     fn parses_entries_of_earlier_releases() {
-        let nil = Uuid::nil();
+        let nil_run_id = Uuid::nil();
         for (text, says) in [
             (
-                format!(r#"{{"takes":{{"cluster":"c","topic":"t","id":"{nil}"}}}}"#),
+                format!(r#"{{"takes":{{"cluster":"c","topic":"t","id":"{nil_run_id}"}}}}"#),
                 JournalRecord::Takes(source_topic(0)),
             ),
             (r#"{"undo":{"partition":2}}"#.to_owned(), JournalRecord::Undo { partition: Partition(2) }),
@@ -192,29 +200,33 @@ mod tests {
             ),
         ] {
             let entry: JournalEntry =
-                serde_json::from_str(&format!(r#"{{"run":"{nil}","stream":9,"says":{text}}}"#)).unwrap();
-            assert_eq!(entry, JournalEntry { run: nil, stream: StreamId(9), says });
+                serde_json::from_str(&format!(r#"{{"run":"{nil_run_id}","stream":9,"says":{text}}}"#))
+                    .unwrap();
+            assert_eq!(entry, JournalEntry { run: nil_run_id, stream: StreamId(9), says });
         }
     }
 
     #[test]
     fn counts_and_groups_survive_takeover() {
         let (mut journal, stream, partition) = (JournalState::default(), StreamId(9), Partition(0));
-        let is = GroupRecord { created_ms: 1, at: vec![(partition, Offset(4))], has_moved: true };
-        let group = JournalRecord::Group { name: "g".to_owned(), is: is.clone() };
-        let claim = JournalRecord::Takes(source_topic(1));
-        for (run, says) in
-            [(1, claim.clone()), (1, JournalRecord::Rests { partition, copied: 10 }), (1, group), (2, claim)]
-        {
-            let text =
+        let group_record = GroupRecord { created_ms: 1, at: vec![(partition, Offset(4))], has_moved: true };
+        let group = JournalRecord::Group { name: "g".to_owned(), is: group_record.clone() };
+        let ownership_claim = JournalRecord::Takes(source_topic(1));
+        for (run, says) in [
+            (1, ownership_claim.clone()),
+            (1, JournalRecord::Rests { partition, copied: 10 }),
+            (1, group),
+            (2, ownership_claim),
+        ] {
+            let entry_json =
                 serde_json::to_string(&JournalEntry { run: Uuid::from_u128(run), stream, says }).unwrap();
-            journal.apply(serde_json::from_str(&text).unwrap());
+            journal.apply(serde_json::from_str(&entry_json).unwrap());
         }
         assert_eq!(
             journal.copied_count(stream, partition),
             CopiedCount { copied_events: 10, is_exact: true }
         );
-        assert_eq!(journal.stream(stream).unwrap().groups["g"], is);
+        assert_eq!(journal.stream(stream).unwrap().groups["g"], group_record);
         assert_eq!(
             (journal.destination_streams(&source_topic(1)), journal.destination_streams(&source_topic(2))),
             (vec![stream], vec![])

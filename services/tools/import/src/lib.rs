@@ -36,12 +36,12 @@ mod tail;
 
 pub use error::ImportError;
 pub use groups::{GroupState, GroupStatus};
-pub use import::{Import, Progress, TopicProgress};
+pub use import::{Import, ImportProgress, TopicProgress};
 pub use journal::JOURNAL_STREAM;
 pub use partition::SkipOptions;
-pub use plan::{ImportPlan, StreamState, TopicPlan};
+pub use plan::{DestinationState, ImportPlan, TopicPlan};
 pub use readiness::Phase;
-pub use selection::{Pattern, Selection};
+pub use selection::{ImportSelection, Pattern};
 pub use settings::KafkaSettings;
 
 /// The concurrency limit for calls that are made per partition, topic or group.

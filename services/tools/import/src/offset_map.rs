@@ -39,7 +39,7 @@ impl OffsetRun {
 
     /// Appends this run to `runs`, unless it merely continues their last run.
     pub fn append_to(self, runs: &mut Vec<Self>) {
-        if runs.last().is_none_or(|last| last.offset_of(self.0) != self.1) {
+        if runs.last().is_none_or(|last_event_index| last_event_index.offset_of(self.0) != self.1) {
             runs.push(self);
         }
     }
@@ -50,7 +50,7 @@ impl OffsetRun {
 #[derive(Debug, Default)]
 pub(crate) struct OffsetMap {
     runs: Vec<OffsetRun>,
-    /// State for undoing the last `apply`: how many runs it kept, and the runs that it removed.
+    /// State for undoing the last `apply_runs`: the number of runs that it kept, and the runs that it removed.
     undo_state: Option<(usize, Vec<OffsetRun>)>,
 }
 
@@ -60,7 +60,7 @@ impl OffsetMap {
         self.runs[..self.count_runs_up_to(event_number)].last().map(|run| run.offset_of(event_number))
     }
 
-    /// Returns the number of the first event at or after `offset`.
+    /// Returns the index, among the copied events, of the first event whose Kafka offset is at least `offset`.
     pub fn event_number_at(&self, offset: KafkaOffset) -> u64 {
         let (earlier_runs, later_runs) = self.runs.split_at(self.runs.partition_point(|run| run.1 <= offset));
         let event_number =
@@ -69,7 +69,7 @@ impl OffsetMap {
     }
 
     /// Returns whether the map already equals `runs`, from their start up to `last_event_number`.
-    pub fn matches(&self, runs: &[OffsetRun], last_event_number: u64) -> bool {
+    pub fn matches_runs(&self, runs: &[OffsetRun], last_event_number: u64) -> bool {
         let Some((first_run, other_runs)) = runs.split_first() else { return true };
         self.offset_of(first_run.0) == Some(first_run.1)
             && self.runs.get(self.count_runs_up_to(first_run.0)..self.count_runs_up_to(last_event_number))
@@ -77,17 +77,17 @@ impl OffsetMap {
     }
 
     /// Replaces the map from the start of `runs` onwards.
-    pub fn apply(&mut self, runs: &[OffsetRun]) {
+    pub fn apply_runs(&mut self, runs: &[OffsetRun]) {
         let Some(first_run) = runs.first() else { return };
-        let kept_count = self.runs.partition_point(|run| run.0 < first_run.0);
-        self.undo_state = Some((kept_count, self.runs.split_off(kept_count)));
+        let kept_run_count = self.runs.partition_point(|run| run.0 < first_run.0);
+        self.undo_state = Some((kept_run_count, self.runs.split_off(kept_run_count)));
         runs.iter().for_each(|run| run.append_to(&mut self.runs));
     }
 
-    /// Reverts the last `apply`.
+    /// Reverts the last `apply_runs`.
     pub fn undo(&mut self) {
-        if let Some((kept_count, removed_runs)) = self.undo_state.take() {
-            self.runs.truncate(kept_count);
+        if let Some((kept_run_count, removed_runs)) = self.undo_state.take() {
+            self.runs.truncate(kept_run_count);
             self.runs.extend(removed_runs);
         }
     }
@@ -114,23 +114,23 @@ mod tests {
 
     #[test]
     fn contiguous_offsets_need_no_new_entries() {
-        let mut map = OffsetMap::default();
-        assert!(!map.matches(&runs_from(0, &[7, 8]), 1));
-        map.apply(&runs_from(0, &[7, 8]));
-        assert!(map.matches(&runs_from(100, &[107, 108]), 101));
-        assert!(!map.matches(&runs_from(100, &[107, 109]), 101));
+        let mut offset_map = OffsetMap::default();
+        assert!(!offset_map.matches_runs(&runs_from(0, &[7, 8]), 1));
+        offset_map.apply_runs(&runs_from(0, &[7, 8]));
+        assert!(offset_map.matches_runs(&runs_from(100, &[107, 108]), 101));
+        assert!(!offset_map.matches_runs(&runs_from(100, &[107, 109]), 101));
     }
 
     #[test]
     fn overwrites_unstored_runs_and_can_undo() {
-        let mut map = OffsetMap::default();
-        map.apply(&runs_from(0, &[0, 1, 5, 9]));
+        let mut offset_map = OffsetMap::default();
+        offset_map.apply_runs(&runs_from(0, &[0, 1, 5, 9]));
         // Offset 5 has since been compacted away.
-        assert!(!map.matches(&runs_from(2, &[9, 10]), 3));
-        map.apply(&runs_from(2, &[9, 10]));
-        assert_eq!(map.runs, runs_from(0, &[0, 1, 9, 10]));
-        map.undo();
-        assert_eq!(map.runs, runs_from(0, &[0, 1, 5, 9]));
+        assert!(!offset_map.matches_runs(&runs_from(2, &[9, 10]), 3));
+        offset_map.apply_runs(&runs_from(2, &[9, 10]));
+        assert_eq!(offset_map.runs, runs_from(0, &[0, 1, 9, 10]));
+        offset_map.undo();
+        assert_eq!(offset_map.runs, runs_from(0, &[0, 1, 5, 9]));
     }
 
     proptest! {
@@ -140,20 +140,20 @@ mod tests {
             chunk_size in 1_usize..9,
         ) {
             let offsets: Vec<u64> = offsets.into_iter().collect();
-            let mut map = OffsetMap::default();
+            let mut offset_map = OffsetMap::default();
             for first in (0..offsets.len() - 1).step_by(chunk_size) {
-                let last = (first + chunk_size).min(offsets.len() - 1);
-                let runs = runs_from(first as u64, &offsets[first..=last]);
-                if !map.matches(&runs, last as u64) {
-                    map.apply(&runs);
+                let last_event_index = (first + chunk_size).min(offsets.len() - 1);
+                let runs = runs_from(first as u64, &offsets[first..=last_event_index]);
+                if !offset_map.matches_runs(&runs, last_event_index as u64) {
+                    offset_map.apply_runs(&runs);
                 }
             }
             for (event_number, offset) in (0..).zip(&offsets) {
-                prop_assert_eq!(map.offset_of(event_number), Some(KafkaOffset(*offset)));
+                prop_assert_eq!(offset_map.offset_of(event_number), Some(KafkaOffset(*offset)));
             }
             for position in 0..=offsets[offsets.len() - 1] {
-                let before = offsets.iter().filter(|offset| **offset < position).count();
-                prop_assert_eq!(map.event_number_at(KafkaOffset(position)), before as u64);
+                let events_before_position = offsets.iter().filter(|offset| **offset < position).count();
+                prop_assert_eq!(offset_map.event_number_at(KafkaOffset(position)), events_before_position as u64);
             }
         }
     }

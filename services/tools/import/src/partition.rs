@@ -187,7 +187,9 @@ impl PartitionCopier {
         let mut has_stored_batch = self.store_lock.lock().await;
         let store_result = match fetch_result {
             _ if self.state().next_kafka_offset != fetch_offset || self.state().is_stopped => Ok(()),
-            FetchResult::Records(fetched) => self.store_fetched(fetch_offset, fetched, &mut has_stored_batch).await,
+            FetchResult::Records(fetched) => {
+                self.store_fetched(fetch_offset, fetched, &mut has_stored_batch).await
+            }
             FetchResult::OutOfRange => self.on_out_of_range(fetch_offset).await,
             FetchResult::Failed(error) => Err(error),
         };
@@ -249,8 +251,12 @@ impl PartitionCopier {
             // Publish this run's first batch on its own. If the previous import run still has batches in flight, the
             // request is then stored either entirely or not at all.
             let batches_to_publish;
-            (batches_to_publish, remaining_batches) = remaining_batches
-                .split_at(remaining_batches.len().min(if *has_stored_batch { Client::BATCHES_AT_ONCE } else { 1 }));
+            (batches_to_publish, remaining_batches) =
+                remaining_batches.split_at(remaining_batches.len().min(if *has_stored_batch {
+                    Client::BATCHES_AT_ONCE
+                } else {
+                    1
+                }));
             let next_offset = remaining_batches
                 .first()
                 .and_then(|batch| batch.offset_runs.first())
@@ -282,9 +288,9 @@ impl PartitionCopier {
     ) -> Result<bool, ImportError> {
         let (journal, partition) = (&self.context.journal, self.lane.partition);
         journal.check_ownership(self.destination_stream())?;
-        if journal
-            .with_offset_map(self.lane.stream, partition, |map| map.matches_runs(&offset_runs, last_event_number))
-        {
+        if journal.with_offset_map(self.lane.stream, partition, |map| {
+            map.matches_runs(&offset_runs, last_event_number)
+        }) {
             return Ok(false);
         }
         journal
@@ -340,7 +346,9 @@ impl PartitionCopier {
                 .publish_batches(self.destination_stream(), self.lane.partition, &batches)
                 .await
             {
-                Ok(stored_batches) if has_stored_batch || stored_batches.iter().all(|batch| !batch.was_there) => {
+                Ok(stored_batches)
+                    if has_stored_batch || stored_batches.iter().all(|batch| !batch.was_there) =>
+                {
                     break stored_batches;
                 }
                 Ok(_) => None,
@@ -405,7 +413,8 @@ impl PartitionCopier {
     async fn on_out_of_range(&self, fetch_offset: KafkaOffset) -> Result<(), ImportError> {
         let (CopierState { leader, .. }, topic_partition) = (self.state(), &self.topic_partition);
         let partition_and_leader = [(topic_partition.clone(), leader)];
-        let log_start_offset = self.context.kafka.list_offsets(&partition_and_leader, OffsetSpec::Start).await?[topic_partition];
+        let log_start_offset =
+            self.context.kafka.list_offsets(&partition_and_leader, OffsetSpec::Start).await?[topic_partition];
         if fetch_offset < log_start_offset {
             if self.has_start_offset() {
                 let message = format!(
@@ -423,7 +432,8 @@ impl PartitionCopier {
             }
             return self.skip_to(log_start_offset).await;
         }
-        let log_end_offset = self.context.kafka.list_offsets(&partition_and_leader, OffsetSpec::End).await?[topic_partition];
+        let log_end_offset =
+            self.context.kafka.list_offsets(&partition_and_leader, OffsetSpec::End).await?[topic_partition];
         if log_end_offset < fetch_offset {
             return Err(ImportError::Rejected(format!(
                 "{topic_partition} ends at offset {}, but the import has already reached offset {}. Either the \

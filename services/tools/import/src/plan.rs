@@ -13,7 +13,7 @@ use meridian_types::{Offset, Partition, StreamId};
 use crate::error::{ImportError, none_if_not_found};
 use crate::journal::{JOURNAL_STREAM, Journal};
 use crate::journal_entry::SourceTopic;
-use crate::kafka::{KafkaGroup, KafkaClient, OffsetSpec, Topic, TopicConfig, TopicPartition};
+use crate::kafka::{KafkaClient, KafkaGroup, OffsetSpec, Topic, TopicConfig, TopicPartition};
 use crate::partition::{ImportContext, SkipOptions};
 use crate::selection::ImportSelection;
 use crate::settings::KafkaSettings;
@@ -236,7 +236,8 @@ impl Planner {
             Ok(stream) => plan.stream = stream,
             Err(reason) => return Ok(TopicPlan { state: DestinationState::Conflict(reason), ..plan }),
         }
-        let Some(row) = none_if_not_found(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)?
+        let Some(row) =
+            none_if_not_found(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)?
         else {
             plan.settings = stream_settings(plan.partitions, &kafka.fetch_topic_config(name).await?);
             return self.check_earlier_import(plan).await;
@@ -255,7 +256,9 @@ impl Planner {
     /// Checks that a topic with a new or empty destination stream was not already imported into another stream.
     async fn check_earlier_import(&self, mut plan: TopicPlan) -> Result<TopicPlan, ImportError> {
         let earlier_streams = self.context.journal.state().destination_streams(&plan.source);
-        if earlier_streams.is_empty() || !matches!(plan.state, DestinationState::New | DestinationState::Empty) {
+        if earlier_streams.is_empty()
+            || !matches!(plan.state, DestinationState::New | DestinationState::Empty)
+        {
             return Ok(plan);
         }
         let streams = self.context.client.admin().list_streams().await?;
@@ -296,9 +299,11 @@ impl Planner {
         let is_source_this_cluster =
             plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster_uuid);
         if is_source_this_cluster && name == plan.topic {
-            return Err("cannot import a stream into itself: --bootstrap-server points at the destination Meridian \
+            return Err(
+                "cannot import a stream into itself: --bootstrap-server points at the destination Meridian \
              cluster; specify a Kafka broker"
-                .to_owned());
+                    .to_owned(),
+            );
         }
         if plan.partitions > PARTITIONS {
             return Err(format!(
@@ -507,7 +512,10 @@ mod tests {
         };
         assert_eq!(retention_from_config("delete", "604800000", "-1"), (Some(604_800_000), None, 0));
         assert_eq!(retention_from_config("delete", "9223372036854775807", "-1"), (None, None, 0));
-        assert_eq!(retention_from_config("compact,delete", "5", "1000"), (Some(MIN_RETENTION_MS), Some(1000), 1));
+        assert_eq!(
+            retention_from_config("compact,delete", "5", "1000"),
+            (Some(MIN_RETENTION_MS), Some(1000), 1)
+        );
         assert_eq!(retention_from_config("compact", "604800000", "1000"), (None, None, 1));
     }
 
@@ -549,7 +557,11 @@ mod tests {
         };
         assert_eq!(classify_test_stream(4, None, false, "us"), DestinationState::Empty);
         assert_eq!(classify_test_stream(4, Some(2), false, "us"), DestinationState::Empty);
-        assert_eq!(classify_test_stream(2, Some(1), true, "us"), DestinationState::Resumable, "the topic has grown");
+        assert_eq!(
+            classify_test_stream(2, Some(1), true, "us"),
+            DestinationState::Resumable,
+            "the topic has grown"
+        );
         for (state, expected) in [
             (classify_test_stream(4, None, true, ""), "other events"),
             (classify_test_stream(4, None, true, "us"), "state is missing"),

@@ -22,11 +22,11 @@ pub(crate) fn parse(text: &str) -> Properties {
         let mut line_chars = line.chars();
         let (key, delimiter) =
             unescape_until(&mut line_chars, |next| next.is_whitespace() || matches!(next, '=' | ':'));
-        let mut value = line_chars.as_str().trim_start();
+        let mut raw_value = line_chars.as_str().trim_start();
         if delimiter.is_some_and(char::is_whitespace) {
-            value = value.strip_prefix(['=', ':']).unwrap_or(value);
+            raw_value = raw_value.strip_prefix(['=', ':']).unwrap_or(raw_value);
         }
-        properties.insert(key, unescape_until(&mut value.chars(), |_| false).0.trim().to_owned());
+        properties.insert(key, unescape_until(&mut raw_value.chars(), |_| false).0.trim().to_owned());
     }
     properties
 }
@@ -45,8 +45,8 @@ fn unescape_until(chars: &mut Chars<'_>, is_delimiter: impl Fn(char) -> bool) ->
         let next_char = match chars.next() {
             Some('\\') => match chars.next() {
                 Some('u') => {
-                    let digits: String = chars.by_ref().take(4).collect();
-                    utf16_units.push(u16::from_str_radix(&digits, 16).unwrap_or(0xfffd));
+                    let hex_digits: String = chars.by_ref().take(4).collect();
+                    utf16_units.push(u16::from_str_radix(&hex_digits, 16).unwrap_or(0xfffd));
                     continue;
                 }
                 Some('t') => '\t',
@@ -68,7 +68,7 @@ fn unescape_until(chars: &mut Chars<'_>, is_delimiter: impl Fn(char) -> bool) ->
 pub(crate) fn parse_jaas_options(entry: &str) -> Properties {
     let (mut options, mut unparsed) = (Properties::new(), entry);
     while let Some((before_equals, after_equals)) = unparsed.split_once('=') {
-        let key = before_equals.split_whitespace().last().unwrap_or_default();
+        let option_name = before_equals.split_whitespace().last().unwrap_or_default();
         let mut after_equals = after_equals.trim_start().chars();
         let (value, _) = match after_equals.clone().next() {
             Some(quote @ ('"' | '\'')) => {
@@ -77,7 +77,7 @@ pub(crate) fn parse_jaas_options(entry: &str) -> Properties {
             }
             _ => unescape_until(&mut after_equals, |next_char| next_char.is_whitespace() || next_char == ';'),
         };
-        options.insert(key.to_owned(), value);
+        options.insert(option_name.to_owned(), value);
         unparsed = after_equals.as_str();
     }
     options
@@ -87,7 +87,7 @@ pub(crate) fn parse_jaas_options(entry: &str) -> Properties {
 mod tests {
     use super::*;
 
-    fn pairs(properties: &Properties) -> Vec<(&str, &str)> {
+    fn key_value_pairs(properties: &Properties) -> Vec<(&str, &str)> {
         properties.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect()
     }
 
@@ -96,19 +96,19 @@ mod tests {
         let text = "# no\r\n! nor \\\r\n\r\n  a = 1  \r\nb:x=y\nc 3\nd\ne=old\ne==\nf\\ g=C:\\\\ca\\u00e9\\ud83d\\ude00\\\\\nh=\\";
         let expected =
             [("a", "1"), ("b", "x=y"), ("c", "3"), ("d", ""), ("e", "="), ("f g", "C:\\caé😀\\"), ("h", "")];
-        assert_eq!(pairs(&parse(text)), expected);
+        assert_eq!(key_value_pairs(&parse(text)), expected);
     }
 
     #[test]
     fn joins_continued_lines() {
         let text = "sasl.jaas.config=a.b.ScramLoginModule required \\\r\n   username=\"ada\" \\ \r\n  password='x y=\";#';\r\n";
         let options = parse_jaas_options(&parse(text)["sasl.jaas.config"]);
-        assert_eq!(pairs(&options), [("password", "x y=\";#"), ("username", "ada")]);
+        assert_eq!(key_value_pairs(&options), [("password", "x y=\";#"), ("username", "ada")]);
     }
 
     #[test]
     fn parses_quoted_and_unquoted_jaas_options() {
         let options = parse_jaas_options(r#"Module required password = "a\"b\\" username=ada;"#);
-        assert_eq!(pairs(&options), [("password", "a\"b\\"), ("username", "ada")]);
+        assert_eq!(key_value_pairs(&options), [("password", "a\"b\\"), ("username", "ada")]);
     }
 }

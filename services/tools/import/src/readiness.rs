@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// The import counts as caught up if it has every event that Kafka had this long ago. Some lag is allowed because under
-/// load the import never has everything.
+/// Maximum lag behind Kafka at which the import counts as caught up. Some lag is allowed, because new events keep
+/// arriving under load.
 const MAX_CAUGHT_UP_LAG: Duration = Duration::from_secs(10);
 /// Topics without a new event for this long are assumed to have no active publisher.
 const DRAINED_IDLE_TIME: Duration = Duration::from_secs(10);

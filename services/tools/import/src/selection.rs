@@ -70,11 +70,18 @@ impl ImportSelection {
             ("--include", &self.include, imported_topics, "imported topic"),
             ("--exclude", &self.exclude, all_topics, "topic"),
             ("--groups", &self.groups, groups, "group with committed offsets in the imported topics"),
-            ("--global-groups", &self.global_groups, groups, "group with committed offsets in the imported topics"),
+            (
+                "--global-groups",
+                &self.global_groups,
+                groups,
+                "group with committed offsets in the imported topics",
+            ),
         ] {
             let unmatched_patterns =
                 patterns.iter().filter(|pattern| !names.iter().any(|name| pattern.0.is_match(name)));
-            warnings.extend(unmatched_patterns.map(|pattern| format!("{option} '{}' matches no {kind}", pattern.1)));
+            warnings.extend(
+                unmatched_patterns.map(|pattern| format!("{option} '{}' matches no {kind}", pattern.1)),
+            );
         }
         warnings
     }
@@ -145,7 +152,8 @@ mod tests {
             selection.unmatched_pattern_warnings(&TOPICS, &selected_topics(&selection), &["billing"]);
         assert_eq!(unmatched_patterns.len(), 2, "{unmatched_patterns:?}");
         assert!(
-            unmatched_patterns[0].starts_with("--include 'ordres.*'") && unmatched_patterns[1].starts_with("--groups 'biling'")
+            unmatched_patterns[0].starts_with("--include 'ordres.*'")
+                && unmatched_patterns[1].starts_with("--groups 'biling'")
         );
     }
 }

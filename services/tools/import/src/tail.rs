@@ -14,8 +14,8 @@ use crate::journal_entry::CopiedCount;
 /// have the node's number in higher bits.
 const PRODUCER_ID_BASE: u64 = 1 << 47;
 
-/// A range of copied events sent under one producer id. Holds the index of the range's first event among all copied
-/// events.
+/// A range of copied events that are all published under one producer id. The value is the index of the range's first
+/// event among all copied events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProducerSession(pub u64);
 
@@ -34,18 +34,18 @@ impl ProducerSession {
     /// Returns a batch's producer session and the index of its first event among the copied events, or `None` if no
     /// import sent it.
     fn from_batch(batch: &[u8]) -> Option<(Self, u64)> {
-        let view = BatchView::new(batch).ok()?;
-        let session_start = u64::try_from(view.producer_id().0)
+        let batch_view = BatchView::new(batch).ok()?;
+        let session_start = u64::try_from(batch_view.producer_id().0)
             .ok()?
             .checked_sub(PRODUCER_ID_BASE)
             .filter(|session_start| *session_start < PRODUCER_ID_BASE)?;
-        Some((Self(session_start), session_start + u64::try_from(view.base_sequence()).ok()?))
+        Some((Self(session_start), session_start + u64::try_from(batch_view.base_sequence()).ok()?))
     }
 }
 
 /// How far a partition has been copied into its stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CopiedTail {
+pub(crate) struct CopyPosition {
     /// The number of copied events, which is also the index of the next event to copy.
     pub copied_events: u64,
     pub session: ProducerSession,
@@ -59,8 +59,8 @@ pub(crate) struct CopiedTail {
 struct TailSearch {
     /// The producer session of the last imported batch, and the number of events copied up to its end.
     last_imported_batch: Option<(ProducerSession, u64)>,
-    /// The end offset of the last imported batch that no other publisher's events precede.
-    aligned_end: Option<Offset>,
+    /// The stream offset up to which the lane contains only imported events. It is always the end of an imported batch.
+    import_only_end_offset: Option<Offset>,
     /// The lowest retained offset read. It may hold a transaction marker or an aborted event.
     lowest_retained_offset: Option<Offset>,
 }
@@ -68,7 +68,7 @@ struct TailSearch {
 impl TailSearch {
     fn record_retained(&mut self, offset: Offset) {
         self.lowest_retained_offset =
-            Some(self.lowest_retained_offset.map_or(offset, |first| first.min(offset)));
+            Some(self.lowest_retained_offset.map_or(offset, |first_offset| first_offset.min(offset)));
     }
 
     /// Records a batch. Batches can be observed in any order.
@@ -80,24 +80,24 @@ impl TailSearch {
             self.last_imported_batch = Some((session, end_event_number));
         }
         if event_number == offset.0 {
-            self.aligned_end = self.aligned_end.max(Some(Offset(end_event_number)));
+            self.import_only_end_offset = self.import_only_end_offset.max(Some(Offset(end_event_number)));
         }
     }
 
     /// Returns how far the partition is copied, or `None` if the copied events were deleted and their count is unknown.
-    /// `assume_import_only` means that the user vouches that only imports have published.
-    fn to_copied_tail(
+    /// With `assume_import_only`, the user guarantees that nothing but imports has published to the stream.
+    fn to_copy_position(
         &self,
         end_offset: Offset,
         recorded_count: CopiedCount,
         assume_import_only: bool,
-    ) -> Option<CopiedTail> {
+    ) -> Option<CopyPosition> {
         if let Some((session, copied_events)) = self.last_imported_batch {
             let first_mixed_offset = self
-                .aligned_end
+                .import_only_end_offset
                 .or(self.lowest_retained_offset)
-                .filter(|_| self.aligned_end != Some(Offset(copied_events)));
-            return Some(CopiedTail { copied_events, session, first_mixed_offset });
+                .filter(|_| self.import_only_end_offset != Some(Offset(copied_events)));
+            return Some(CopyPosition { copied_events, session, first_mixed_offset });
         }
         // All imported events were deleted, but the deleted range may also include events of other publishers.
         let deleted_count = self.lowest_retained_offset.unwrap_or(end_offset).0;
@@ -108,7 +108,11 @@ impl TailSearch {
         } else {
             return None;
         };
-        Some(CopiedTail { copied_events, session: ProducerSession(copied_events), first_mixed_offset: None })
+        Some(CopyPosition {
+            copied_events,
+            session: ProducerSession(copied_events),
+            first_mixed_offset: None,
+        })
     }
 }
 
@@ -121,14 +125,15 @@ pub(crate) async fn read_tail(
     Latest { cursor, confirmed: origin }: &Latest,
     (recorded_count, assume_import_only): (CopiedCount, bool),
     timeout: Duration,
-) -> Result<CopiedTail, ImportError> {
+) -> Result<CopyPosition, ImportError> {
     let end_offset = cursor.next(*origin, partition);
     let (mut search, mut range_end, mut range_len) = (TailSearch::default(), end_offset, 1_u64);
-    while search.aligned_end.is_none() && range_end > Offset::ZERO {
+    while search.import_only_end_offset.is_none() && range_end > Offset::ZERO {
         let range_start = Offset(range_end.0.saturating_sub(range_len));
-        let mut start = cursor.clone();
-        start.set(*origin, partition, range_start);
-        let options = ConsumerOptions { from: StartFrom::Cursor(start), timeout, ..Default::default() };
+        let mut start_cursor = cursor.clone();
+        start_cursor.set(*origin, partition, range_start);
+        let options =
+            ConsumerOptions { from: StartFrom::Cursor(start_cursor), timeout, ..Default::default() };
         let mut consumer = client.consumer(stream, options)?.only_partitions([partition]);
         let (mut next_offset, mut retained_from) = (range_start, range_start);
         while next_offset < range_end {
@@ -145,8 +150,8 @@ pub(crate) async fn read_tail(
                 _ => {}
             }
         }
-        // Use gaps to find the first retained offset. Missing offsets alone prove nothing, because consumers never
-        // receive transaction markers or aborted events.
+        // Use the gaps that the consumer reports to find the first retained offset. A skipped offset alone does not
+        // imply deletion, because consumers never receive transaction markers or aborted events.
         if retained_from < range_end {
             search.record_retained(retained_from);
         }
@@ -158,7 +163,7 @@ pub(crate) async fn read_tail(
         };
         (range_end, range_len) = (lowest_offset, range_len.saturating_mul(16));
     }
-    search.to_copied_tail(end_offset, recorded_count, assume_import_only).ok_or_else(|| {
+    search.to_copy_position(end_offset, recorded_count, assume_import_only).ok_or_else(|| {
         let hint = match search.lowest_retained_offset {
             None => "If no other client has published to the stream, resume with --assume-import-only. ",
             Some(_) => "",
@@ -178,8 +183,9 @@ mod tests {
 
     use super::*;
 
-    /// Searches batches of ten events from offset `first`. Imported batches are given with their event number.
-    fn tail(first: u64, batches: &[Option<u64>]) -> Option<(u64, Option<u64>)> {
+    /// Runs the search over batches of ten events that start at `first_offset`. Each element of `batches` is the index
+    /// of an imported batch's first event, or `None` for another publisher's batch.
+    fn search_batches(first_offset: u64, batches: &[Option<u64>]) -> Option<(u64, Option<u64>)> {
         let mut builder = BatchBuilder::new(Codec::None);
         builder.push(&Event::default()).unwrap();
         let batch = builder.build().unwrap();
@@ -188,13 +194,13 @@ mod tests {
             let producer = event_number
                 .map(|event_number| ProducerSession(event_number / 2).producer(event_number).unwrap());
             search.record_batch(
-                Offset(first + 10 * index as u64),
+                Offset(first_offset + 10 * index as u64),
                 10,
                 &rewrite_producer(&batch, producer).unwrap(),
             );
         }
-        let tail = search.to_copied_tail(
-            Offset(first + 10 * batches.len() as u64),
+        let tail = search.to_copy_position(
+            Offset(first_offset + 10 * batches.len() as u64),
             CopiedCount::default(),
             false,
         )?;
@@ -203,44 +209,49 @@ mod tests {
 
     #[test]
     fn last_batch_gives_copied_count() {
-        assert_eq!(tail(0, &[]), Some((0, None)));
-        assert_eq!(tail(0, &[Some(0), Some(10)]), Some((20, None)));
+        assert_eq!(search_batches(0, &[]), Some((0, None)));
+        assert_eq!(search_batches(0, &[Some(0), Some(10)]), Some((20, None)));
     }
 
     #[test]
     fn deleted_events_count_only_with_journal_or_user_assumption() {
-        let copied = |first: Option<u64>, end_offset, is_exact, assume_import_only| {
-            let search = TailSearch { lowest_retained_offset: first.map(Offset), ..TailSearch::default() };
+        let count_copied_events = |first_offset: Option<u64>, end_offset, is_exact, assume_import_only| {
+            let search =
+                TailSearch { lowest_retained_offset: first_offset.map(Offset), ..TailSearch::default() };
             search
-                .to_copied_tail(
+                .to_copy_position(
                     Offset(end_offset),
                     CopiedCount { copied_events: 10, is_exact },
                     assume_import_only,
                 )
                 .map(|tail| tail.copied_events)
         };
-        assert_eq!(copied(None, 10, true, false), Some(10));
-        assert_eq!(copied(None, 60, true, false), Some(10), "others have published 50");
-        assert_eq!(copied(Some(30), 60, true, false), Some(10));
-        assert_eq!(copied(None, 10, false, false), Some(10), "it was killed before it stored more");
-        assert_eq!(copied(None, 60, false, false), None);
-        assert_eq!(copied(None, 60, false, true), Some(60));
-        assert_eq!(copied(None, 60, true, true), Some(10), "the notes know better");
-        assert_eq!(copied(Some(30), 60, false, true), None);
-        assert_eq!(tail(50, &[]), None);
+        assert_eq!(count_copied_events(None, 10, true, false), Some(10));
+        assert_eq!(count_copied_events(None, 60, true, false), Some(10), "others have published 50");
+        assert_eq!(count_copied_events(Some(30), 60, true, false), Some(10));
+        assert_eq!(
+            count_copied_events(None, 10, false, false),
+            Some(10),
+            "it was killed before it stored more"
+        );
+        assert_eq!(count_copied_events(None, 60, false, false), None);
+        assert_eq!(count_copied_events(None, 60, false, true), Some(60));
+        assert_eq!(count_copied_events(None, 60, true, true), Some(10), "the notes know better");
+        assert_eq!(count_copied_events(Some(30), 60, false, true), None);
+        assert_eq!(search_batches(50, &[]), None);
     }
 
     #[test]
     fn ignores_events_of_other_publishers() {
-        assert_eq!(tail(0, &[None]), Some((0, None)));
-        assert_eq!(tail(0, &[Some(0), None]), Some((10, None)));
-        assert_eq!(tail(0, &[Some(0), None, Some(10), None]), Some((20, Some(10))));
-        assert_eq!(tail(0, &[None, Some(0)]), Some((10, Some(0))));
-        assert_eq!(tail(50, &[None]), None);
+        assert_eq!(search_batches(0, &[None]), Some((0, None)));
+        assert_eq!(search_batches(0, &[Some(0), None]), Some((10, None)));
+        assert_eq!(search_batches(0, &[Some(0), None, Some(10), None]), Some((20, Some(10))));
+        assert_eq!(search_batches(0, &[None, Some(0)]), Some((10, Some(0))));
+        assert_eq!(search_batches(50, &[None]), None);
     }
 
     #[test]
-    fn session_ends_before_sequence_wraps() {
+    fn producer_session_ends_before_sequence_overflows() {
         assert!(ProducerSession(7).producer(6 + (1 << 31)).is_some());
         assert_eq!(ProducerSession(7).producer(7 + (1 << 31)), None);
     }

@@ -54,20 +54,20 @@ pub fn utf8_reader(bytes: BoxedReader) -> io::Result<BoxedReader> {
 /// `signatures` apart.
 fn peek_prefix(mut bytes: BoxedReader, signatures: &[&[u8]]) -> io::Result<(Vec<u8>, BoxedReader)> {
     let mut prefix = vec![0; READ_BUFFER_BYTES];
-    let mut len = 0;
-    let is_ambiguous = |prefix: &[u8]| {
+    let mut prefix_len = 0;
+    let is_partial_signature = |prefix: &[u8]| {
         signatures.iter().any(|signature| signature.len() > prefix.len() && signature.starts_with(prefix))
     };
-    while len < 2 || is_ambiguous(&prefix[..len]) {
-        match bytes.read(&mut prefix[len..]) {
+    while prefix_len < 2 || is_partial_signature(&prefix[..prefix_len]) {
+        match bytes.read(&mut prefix[prefix_len..]) {
             Ok(0) => break,
-            Ok(read_len) => len += read_len,
+            Ok(read_len) => prefix_len += read_len,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    prefix.truncate(len);
-    Ok((prefix[..len.min(4)].to_vec(), Box::new(Cursor::new(prefix).chain(bytes))))
+    prefix.truncate(prefix_len);
+    Ok((prefix[..prefix_len.min(4)].to_vec(), Box::new(Cursor::new(prefix).chain(bytes))))
 }
 
 /// A reader that converts text in another encoding to UTF-8.
@@ -96,8 +96,9 @@ impl Read for Transcoder {
             self.is_eof = read_len == 0;
             let capacity = self.decoder.max_utf8_buffer_length_without_replacement(read_len);
             let mut text = String::with_capacity(capacity.unwrap_or_default());
-            let raw = &self.raw_buffer[..read_len];
-            let (result, _) = self.decoder.decode_to_string_without_replacement(raw, &mut text, self.is_eof);
+            let raw_bytes = &self.raw_buffer[..read_len];
+            let (result, _) =
+                self.decoder.decode_to_string_without_replacement(raw_bytes, &mut text, self.is_eof);
             if result != DecoderResult::InputEmpty {
                 return Err(io::Error::other(format!(
                     "the input was detected as {} but contains invalid bytes",
@@ -141,34 +142,34 @@ mod tests {
         one_shot_result
     }
 
-    fn utf_16(text: &str, bytes: impl Fn(u16) -> [u8; 2]) -> Vec<u8> {
+    fn encode_utf_16(text: &str, bytes: impl Fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(bytes).collect()
     }
 
-    const TEXT: &str = "{\"a\":\"zoë 李娜 🦀\"}\r\n1";
+    const SAMPLE_TEXT: &str = "{\"a\":\"zoë 李娜 🦀\"}\r\n1";
 
     #[test]
     fn detects_encoding_by_bom_or_zero_bytes() {
-        assert_eq!(read(TEXT.as_bytes()).unwrap(), TEXT);
-        let with_bom = format!("\u{feff}{TEXT}");
+        assert_eq!(read(SAMPLE_TEXT.as_bytes()).unwrap(), SAMPLE_TEXT);
+        let text_with_bom = format!("\u{feff}{SAMPLE_TEXT}");
         for bytes in [
-            with_bom.clone().into_bytes(),
-            utf_16(&with_bom, u16::to_le_bytes),
-            utf_16(&with_bom, u16::to_be_bytes),
-            utf_16(TEXT, u16::to_le_bytes),
-            utf_16(TEXT, u16::to_be_bytes),
+            text_with_bom.clone().into_bytes(),
+            encode_utf_16(&text_with_bom, u16::to_le_bytes),
+            encode_utf_16(&text_with_bom, u16::to_be_bytes),
+            encode_utf_16(SAMPLE_TEXT, u16::to_le_bytes),
+            encode_utf_16(SAMPLE_TEXT, u16::to_be_bytes),
         ] {
-            assert_eq!(read(&bytes).unwrap(), TEXT, "{:?}", &bytes[..4]);
+            assert_eq!(read(&bytes).unwrap(), SAMPLE_TEXT, "{:?}", &bytes[..4]);
         }
         for short_text in ["", "1", "1\n"] {
             assert_eq!(read(short_text.as_bytes()).unwrap(), short_text);
         }
-        let utf_32: Vec<u8> = with_bom.chars().flat_map(|char| (char as u32).to_le_bytes()).collect();
+        let utf_32: Vec<u8> = text_with_bom.chars().flat_map(|char| (char as u32).to_le_bytes()).collect();
         assert!(read(&utf_32).unwrap_err().to_string().contains("UTF-32"));
-        let mut truncated = utf_16(&with_bom, u16::to_le_bytes);
-        truncated.pop();
+        let mut truncated_utf_16 = encode_utf_16(&text_with_bom, u16::to_le_bytes);
+        truncated_utf_16.pop();
         assert!(
-            read(&truncated)
+            read(&truncated_utf_16)
                 .unwrap_err()
                 .to_string()
                 .contains("detected as UTF-16LE but contains invalid bytes")

@@ -26,7 +26,7 @@ fn region_name(regions: &RegionNames, region: RegionId) -> &str {
 pub struct EventRow<'a> {
     partition: u32,
     origin: &'a str,
-    #[serde(skip_serializing_if = "is_first")]
+    #[serde(skip_serializing_if = "is_first_incarnation")]
     incarnation: u16,
     offset: u64,
     /// Formatted as `milliseconds.counter`. It is a string because JSON readers that use doubles would lose precision.
@@ -77,19 +77,19 @@ pub struct GapRow<'a> {
     reason: &'a str,
 }
 
-fn is_first(incarnation: &u16) -> bool {
+fn is_first_incarnation(incarnation: &u16) -> bool {
     *incarnation == 1
 }
 
 fn text_or_base64<'a, T>(
     bytes: Option<&'a [u8]>,
-    text: impl FnOnce(Option<&'a str>) -> T,
-    base64: impl FnOnce(String) -> T,
+    from_text: impl FnOnce(Option<&'a str>) -> T,
+    from_base64: impl FnOnce(String) -> T,
 ) -> T {
     match bytes.map(std::str::from_utf8) {
-        None => text(None),
-        Some(Ok(value)) => text(Some(value)),
-        Some(Err(_)) => base64(BASE64.encode(bytes.unwrap_or_default())),
+        None => from_text(None),
+        Some(Ok(value)) => from_text(Some(value)),
+        Some(Err(_)) => from_base64(BASE64.encode(bytes.unwrap_or_default())),
     }
 }
 
@@ -136,12 +136,12 @@ struct InputRow<'a> {
     incarnation: Option<IgnoredAny>,
     offset: Option<IgnoredAny>,
     hlc: Option<IgnoredAny>,
-    #[serde(borrow, deserialize_with = "as_it_stands")]
+    #[serde(borrow, deserialize_with = "deserialize_raw_json")]
     timestamp: Option<&'a RawValue>,
-    #[serde(borrow, deserialize_with = "as_it_stands")]
+    #[serde(borrow, deserialize_with = "deserialize_raw_json")]
     key: Option<&'a RawValue>,
     key_base64: Option<String>,
-    #[serde(borrow, deserialize_with = "as_it_stands")]
+    #[serde(borrow, deserialize_with = "deserialize_raw_json")]
     value: Option<&'a RawValue>,
     value_base64: Option<String>,
     #[serde(borrow)]
@@ -157,14 +157,14 @@ struct InputRow<'a> {
 #[serde(deny_unknown_fields)]
 struct InputHeader<'a> {
     name: String,
-    #[serde(borrow, default, deserialize_with = "as_it_stands")]
+    #[serde(borrow, default, deserialize_with = "deserialize_raw_json")]
     value: Option<&'a RawValue>,
     #[serde(default)]
     value_base64: Option<String>,
 }
 
 /// Captures the raw JSON, so that an explicit null differs from a missing field.
-fn as_it_stands<'de, D: Deserializer<'de>>(json: D) -> Result<Option<&'de RawValue>, D::Error> {
+fn deserialize_raw_json<'de, D: Deserializer<'de>>(json: D) -> Result<Option<&'de RawValue>, D::Error> {
     <&RawValue>::deserialize(json).map(Some)
 }
 
@@ -228,11 +228,11 @@ fn decode_bytes(text: Option<&RawValue>, base64: Option<String>) -> Result<Optio
 }
 
 /// Parses a row's timestamp. A number is always in milliseconds, as `consume` prints it.
-fn parse_timestamp(raw: &RawValue) -> Result<Option<Timestamp>, ValueError> {
-    if let Ok(ms) = raw.get().parse() {
+fn parse_timestamp(raw_json: &RawValue) -> Result<Option<Timestamp>, ValueError> {
+    if let Ok(ms) = raw_json.get().parse() {
         return Ok(Some(Timestamp(ms)));
     }
-    let Some(text) = raw_to_bytes(raw)? else { return Ok(None) };
+    let Some(text) = raw_to_bytes(raw_json)? else { return Ok(None) };
     match timestamp::parse_absolute(&String::from_utf8_lossy(&text)) {
         Ok(time) => Ok(Some(time)),
         Err(reason) => row_error(format!("field \"timestamp\": {reason}")),
@@ -246,7 +246,7 @@ mod tests {
 
     use super::*;
 
-    fn event(key: Option<&[u8]>, value: Option<&[u8]>, headers: Vec<Header>) -> ConsumedEvent {
+    fn consumed_event(key: Option<&[u8]>, value: Option<&[u8]>, headers: Vec<Header>) -> ConsumedEvent {
         ConsumedEvent {
             lane: Lane { stream: StreamId(1), partition: Partition(2), origin: Origin::first(RegionId(3)) },
             offset: Offset(4),
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn serialises_text_and_base64_fields() {
-        let mut event = event(None, Some(br#"{"a":"b"}"#), vec![]);
+        let mut event = consumed_event(None, Some(br#"{"a":"b"}"#), vec![]);
         assert_eq!(
             to_json(&event),
             r#"{"partition":2,"origin":"ap","offset":4,"hlc":"5.6","timestamp":7,"key":null,"value":"{\"a\":\"b\"}"}"#
@@ -310,8 +310,8 @@ mod tests {
     }
 
     #[test]
-    fn detects_rows_and_skips_gaps() {
-        let event = event(Some(b"k"), None, vec![]);
+    fn detects_metadata_lines_and_skips_gaps() {
+        let event = consumed_event(Some(b"k"), None, vec![]);
         assert!(is_metadata_row(to_json(&event).as_bytes()));
         let regions = RegionNames::new();
         let mut row = EventRow::new(&event, &regions);
@@ -347,7 +347,7 @@ mod tests {
         ) {
             let headers: Vec<Header> =
                 headers.into_iter().map(|(key, value)| Header { key, value: value.map(Bytes::from) }).collect();
-            let mut event = event(key.as_deref(), value.as_deref(), headers);
+            let mut event = consumed_event(key.as_deref(), value.as_deref(), headers);
             event.timestamp = Timestamp(time);
             let row = to_json(&event);
             prop_assert!(is_metadata_row(row.as_bytes()));

@@ -9,7 +9,7 @@ use meridian_sdk::Event;
 use meridian_types::limits::{EVENT_BYTES, LARGE_EVENT_BYTES};
 use meridian_types::there_are;
 
-use super::values::{SplitResult, SyntaxError, Value, ValueSplitter};
+use super::values::{RawInputValue, SplitResult, SyntaxError, ValueSplitter};
 use super::{InputError, InputEvent, InputFormat, ReadOptions, decode, fields, format};
 use crate::event_json;
 
@@ -82,7 +82,7 @@ impl EventReader {
     pub fn next_chunk(&mut self) -> (Vec<InputEvent>, Option<ReadEnd>) {
         let (mut chunk, mut chunk_bytes) = (Vec::new(), 0);
         loop {
-            let end = match self.splitter.next() {
+            let read_end = match self.splitter.next() {
                 SplitResult::Value(value) => match self.parse_event(value) {
                     Ok(parsed) => {
                         chunk_bytes += parsed.as_ref().map_or(0, |parsed| event_size(&parsed.event));
@@ -91,12 +91,12 @@ impl EventReader {
                     }
                     Err(input_error) => Some(ReadEnd::Invalid(input_error)),
                 },
-                SplitResult::NeedMore if chunk.is_empty() || self.lacks_field() => {
+                SplitResult::NeedMore if chunk.is_empty() || self.lacks_requested_field() => {
                     self.is_buffering.store(!chunk.is_empty(), Ordering::Relaxed);
                     let read_error = self.fill_splitter().err();
                     read_error.map(|error| {
                         self.invalid_input(
-                            self.splitter.line(),
+                            self.splitter.line_number(),
                             format!("failed to read the input: {error}"),
                             false,
                         )
@@ -109,7 +109,7 @@ impl EventReader {
                         "--skip {skip_events} is past the end of the input: {}",
                         there_are(self.values_read, "event")
                     );
-                    let (line_number, events_before) = (self.splitter.line(), 0);
+                    let (line_number, events_before) = (self.splitter.line_number(), 0);
                     Some(ReadEnd::Invalid(InputError {
                         line_number,
                         reason,
@@ -125,7 +125,7 @@ impl EventReader {
                     self.values_read += 1;
                     None
                 }
-                SplitResult::Invalid(SyntaxError { line: parsed, reason, is_line_delimited }) => {
+                SplitResult::Invalid(SyntaxError { line_number: parsed, reason, is_line_delimited }) => {
                     // Detect other formats only at the start of the input. After valid values, the error is just
                     // invalid JSON.
                     let prefix: &[u8] = if self.values_read == 0 { self.splitter.remaining() } else { b"" };
@@ -138,13 +138,13 @@ impl EventReader {
                     Some(self.invalid_input(parsed, reason, can_be_skipped))
                 }
             };
-            let (max_events, max_bytes) = if self.lacks_field() {
+            let (max_events, max_bytes) = if self.lacks_requested_field() {
                 (MAX_FIELD_SEARCH_EVENTS, MAX_FIELD_SEARCH_BYTES)
             } else {
                 (MAX_CHUNK_EVENTS, MAX_CHUNK_BYTES)
             };
-            if end.is_some() || chunk.len() >= max_events || chunk_bytes >= max_bytes {
-                return self.check_fields(chunk, end);
+            if read_end.is_some() || chunk.len() >= max_events || chunk_bytes >= max_bytes {
+                return self.check_fields(chunk, read_end);
             }
         }
     }
@@ -166,8 +166,8 @@ impl EventReader {
     }
 
     /// Converts a value to an event. Returns `None` if the value is skipped.
-    fn parse_event(&mut self, value: Value) -> Result<Option<InputEvent>, InputError> {
-        let Value { line: line_number, text } = value;
+    fn parse_event(&mut self, value: RawInputValue) -> Result<Option<InputEvent>, InputError> {
+        let RawInputValue { line_number, text } = value;
         self.values_read += 1;
         if self.values_read <= self.options.skip_events {
             return Ok(None);
@@ -195,11 +195,11 @@ impl EventReader {
             }
             InputFormat::Text => Event::new(text),
             InputFormat::Auto | InputFormat::Verbatim => {
-                let extracted = fields.extract(&text).map_err(|error| input_error(error.to_string()))?;
-                self.key_field_found |= extracted.has_key;
-                self.time_field_found |= extracted.has_time;
+                let field_values = fields.extract(&text).map_err(|error| input_error(error.to_string()))?;
+                self.key_field_found |= field_values.has_key;
+                self.time_field_found |= field_values.has_time;
                 let value = Some(compact_json(text));
-                Event { key: extracted.key, value, timestamp: extracted.time, ..Event::default() }
+                Event { key: field_values.key, value, timestamp: field_values.time, ..Event::default() }
             }
         };
         event.headers.extend_from_slice(headers);
@@ -217,7 +217,7 @@ impl EventReader {
     }
 
     /// Returns whether a requested key or timestamp field has not appeared in any event yet.
-    fn lacks_field(&self) -> bool {
+    fn lacks_requested_field(&self) -> bool {
         !(self.key_field_found && self.time_field_found)
     }
 
@@ -228,25 +228,27 @@ impl EventReader {
         end: Option<ReadEnd>,
     ) -> (Vec<InputEvent>, Option<ReadEnd>) {
         self.is_buffering.store(false, Ordering::Relaxed);
-        let Some(first_event) = chunk.first().filter(|_| self.lacks_field()) else { return (chunk, end) };
-        let field = if self.key_field_found {
+        let Some(first_event) = chunk.first().filter(|_| self.lacks_requested_field()) else {
+            return (chunk, end);
+        };
+        let missing_field = if self.key_field_found {
             &self.options.fields.time_field
         } else {
             &self.options.fields.key_field
         };
-        let field = field.as_deref().unwrap_or_default();
-        let scope = match chunk.len() {
+        let missing_field = missing_field.as_deref().unwrap_or_default();
+        let message_prefix = match chunk.len() {
             1 => "the first event has no".to_owned(),
             events => format!("none of the first {events} events has a"),
         };
-        let names = fields::field_names(first_event.event.value.as_deref().unwrap_or_default());
-        let subject = if chunk.len() == 1 { "it" } else { "the first event" };
-        let detail = match names[..] {
-            [] => format!("{subject} is not a JSON object"),
-            _ => format!("{subject} has the fields {}", names.join(", ")),
+        let available_fields = fields::field_names(first_event.event.value.as_deref().unwrap_or_default());
+        let event_description = if chunk.len() == 1 { "it" } else { "the first event" };
+        let available_fields_text = match available_fields[..] {
+            [] => format!("{event_description} is not a JSON object"),
+            _ => format!("{event_description} has the fields {}", available_fields.join(", ")),
         };
         let reason = format!(
-            "{scope} field {field:?}: {detail}; nothing was published (use --allow-missing to publish \
+            "{message_prefix} field {missing_field:?}: {available_fields_text}; nothing was published (use --allow-missing to publish \
              events without the field)"
         );
         let input_error = InputError {
@@ -261,9 +263,10 @@ impl EventReader {
 
 /// Returns the size that counts towards the event size limit.
 fn event_size(event: &Event) -> usize {
-    let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
-    let headers: usize = event.headers.iter().map(|header| header.key.len() + length(&header.value)).sum();
-    length(&event.key) + length(&event.value) + headers
+    let optional_len = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
+    let header_bytes: usize =
+        event.headers.iter().map(|header| header.key.len() + optional_len(&header.value)).sum();
+    optional_len(&event.key) + optional_len(&event.value) + header_bytes
 }
 
 /// Removes the whitespace between the tokens of a multi-line value, so that each event prints as one line.
@@ -323,11 +326,12 @@ mod tests {
 
     fn read(bytes: impl AsRef<[u8]>) -> (Vec<(u64, String)>, Option<InputError>) {
         let (lines, input_error) = read_with(bytes, ReadOptions::default());
-        let text = |line: InputEvent| String::from_utf8(line.event.value.unwrap().to_vec()).unwrap();
-        (lines.into_iter().map(|line| (line.line_number, text(line))).collect(), input_error)
+        let value_as_string =
+            |line: InputEvent| String::from_utf8(line.event.value.unwrap().to_vec()).unwrap();
+        (lines.into_iter().map(|line| (line.line_number, value_as_string(line))).collect(), input_error)
     }
 
-    fn texts(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
+    fn to_owned_lines(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
         lines.iter().map(|(number, text)| (*number, (*text).to_owned())).collect()
     }
 
@@ -341,7 +345,7 @@ mod tests {
     #[test]
     fn preserves_bytes_and_skips_empty_lines() {
         let (lines, input_error) = read("{\"a\": 1}\n\n  \r\n {\"b\":2} \r\n3");
-        assert_eq!(lines, texts(&[(1, "{\"a\": 1}"), (4, " {\"b\":2} "), (5, "3")]));
+        assert_eq!(lines, to_owned_lines(&[(1, "{\"a\": 1}"), (4, " {\"b\":2} "), (5, "3")]));
         assert_eq!(input_error, None);
         assert_eq!(read(""), (vec![], None));
     }
@@ -349,14 +353,14 @@ mod tests {
     #[test]
     fn compacts_multi_line_value() {
         let (lines, _) = read("{\n  \"a b\": \"x  \\\" y\",\r\n\t\"c\": [1, 2]\n}\n");
-        assert_eq!(lines, texts(&[(1, r#"{"a b":"x  \" y","c":[1,2]}"#)]));
+        assert_eq!(lines, to_owned_lines(&[(1, r#"{"a b":"x  \" y","c":[1,2]}"#)]));
     }
 
     #[test]
     fn stops_at_invalid_line_and_resumes_with_skip() {
         let text = "1\n\n2\n{\"a\":\n4\n";
         let (lines, input_error) = read(text);
-        assert_eq!(lines, texts(&[(1, "1"), (3, "2")]));
+        assert_eq!(lines, to_owned_lines(&[(1, "1"), (3, "2")]));
         let input_error = input_error.unwrap();
         assert_eq!(
             (input_error.line_number, input_error.events_before, input_error.is_skippable),
@@ -422,10 +426,10 @@ mod tests {
     fn reads_truncated_compressed_input_up_to_error() {
         let mut compressed = zstd::encode_all(&b"1\n2\n"[..], 1).unwrap();
         compressed.extend(zstd::encode_all(&b"3\n"[..], 1).unwrap());
-        assert_eq!(read(&compressed), (texts(&[(1, "1"), (2, "2"), (3, "3")]), None));
+        assert_eq!(read(&compressed), (to_owned_lines(&[(1, "1"), (2, "2"), (3, "3")]), None));
         compressed.truncate(compressed.len() - 3);
         let (lines, input_error) = read(&compressed);
-        assert_eq!(lines[..2], texts(&[(1, "1"), (2, "2")]));
+        assert_eq!(lines[..2], to_owned_lines(&[(1, "1"), (2, "2")]));
         assert!(input_error.unwrap().reason.contains("failed to read the input"));
     }
 
@@ -456,13 +460,19 @@ mod tests {
 
     #[test]
     fn uses_stream_size_limit() {
-        let limit = 2 * EVENT_BYTES;
-        let options =
-            ReadOptions { format: InputFormat::Text, max_event_bytes: Some(limit), ..ReadOptions::default() };
-        let max_size_value = "x".repeat(limit);
+        let max_event_bytes = 2 * EVENT_BYTES;
+        let options = ReadOptions {
+            format: InputFormat::Text,
+            max_event_bytes: Some(max_event_bytes),
+            ..ReadOptions::default()
+        };
+        let max_size_value = "x".repeat(max_event_bytes);
         let (lines, input_error) = read_with(format!("{max_size_value}\n{max_size_value}x\n"), options);
         assert_eq!(lines.len(), 1);
-        assert_eq!(input_error.map(|b| (b.line_number, b.reason)), Some((2, too_large_message(limit))));
+        assert_eq!(
+            input_error.map(|b| (b.line_number, b.reason)),
+            Some((2, too_large_message(max_event_bytes)))
+        );
     }
 
     #[test]
@@ -483,10 +493,10 @@ mod tests {
             None
         );
         // Events that arrive one at a time are buffered until one has the field.
-        let streaming =
+        let incremental_input =
             io::Cursor::new("{\"a\":1}\n").chain(io::Cursor::new("{\"b\":1}\n")).chain(io::repeat(b' '));
-        let mut streaming = event_reader(streaming, with_key_field("b"));
-        assert_eq!(streaming.next_chunk().0.len(), 2);
+        let mut incremental_input = event_reader(incremental_input, with_key_field("b"));
+        assert_eq!(incremental_input.next_chunk().0.len(), 2);
     }
 
     #[test]
@@ -495,13 +505,17 @@ mod tests {
             r#"{"partition":0,"origin":"us","offset":1,"hlc":"1.0","timestamp":5,"key":"k","value":null}"#;
         let event = Event::default().with_key("k").at(Timestamp(5));
         assert_eq!(read_with(metadata_row, ReadOptions::default()).0[0].event, event);
-        let key = read_with(metadata_row, with_key_field("offset")).0.remove(0).event;
-        assert_eq!((key.key, key.value), (Some(Bytes::from("1")), Some(Bytes::from(metadata_row))));
-        let verbatim = ReadOptions { format: InputFormat::Verbatim, ..ReadOptions::default() };
-        assert_eq!(read_with(metadata_row, verbatim.clone()).0[0].event, Event::new(metadata_row));
-        assert_eq!(read_with("[{},{}]", verbatim).0[0].event, Event::new("[{},{}]"));
-        let rows = ReadOptions { format: InputFormat::WithMetadata, ..ReadOptions::default() };
-        assert_eq!(read_with(r#"{"value":"a"}"#, rows.clone()).0[0].event, Event::new("a"));
-        assert!(read_with("{}", rows).1.unwrap().reason.contains("value"));
+        let keyed_event = read_with(metadata_row, with_key_field("offset")).0.remove(0).event;
+        assert_eq!(
+            (keyed_event.key, keyed_event.value),
+            (Some(Bytes::from("1")), Some(Bytes::from(metadata_row)))
+        );
+        let verbatim_options = ReadOptions { format: InputFormat::Verbatim, ..ReadOptions::default() };
+        assert_eq!(read_with(metadata_row, verbatim_options.clone()).0[0].event, Event::new(metadata_row));
+        assert_eq!(read_with("[{},{}]", verbatim_options).0[0].event, Event::new("[{},{}]"));
+        let with_metadata_options =
+            ReadOptions { format: InputFormat::WithMetadata, ..ReadOptions::default() };
+        assert_eq!(read_with(r#"{"value":"a"}"#, with_metadata_options.clone()).0[0].event, Event::new("a"));
+        assert!(read_with("{}", with_metadata_options).1.unwrap().reason.contains("value"));
     }
 }

@@ -62,29 +62,32 @@ pub struct FieldValues {
 impl FieldNames {
     /// Extracts the fields from a JSON value. If a field occurs twice, the last occurrence wins.
     pub fn extract(&self, value: &[u8]) -> Result<FieldValues, ValueError> {
-        let text = std::str::from_utf8(value).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
-        let names = [self.key_field.as_deref(), self.time_field.as_deref()];
-        if names == [None; 2] {
+        let json_text =
+            std::str::from_utf8(value).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
+        let field_names = [self.key_field.as_deref(), self.time_field.as_deref()];
+        if field_names == [None; 2] {
             return Ok(FieldValues::default());
         }
-        let mut json = serde_json::Deserializer::from_str(text);
-        let [key, time] =
-            FieldsVisitor(names).deserialize(&mut json).map_err(|error| from_json_error(&error))?;
-        let mut values =
+        let mut deserializer = serde_json::Deserializer::from_str(json_text);
+        let [key, time] = FieldsVisitor(field_names)
+            .deserialize(&mut deserializer)
+            .map_err(|error| from_json_error(&error))?;
+        let mut field_values =
             FieldValues { has_key: key.is_some(), has_time: time.is_some(), ..FieldValues::default() };
         if let (Some(raw), Some(name)) = (key, &self.key_field) {
-            values.key = raw_to_bytes(raw)?;
+            field_values.key = raw_to_bytes(raw)?;
             if raw.get().starts_with(['{', '[']) {
                 return Err(ValueError::Key(name.clone()));
             }
         }
         if let (Some(raw), Some(name)) = (time, &self.time_field) {
             let time_error = |reason| ValueError::Time(name.clone(), reason);
-            let text = raw_to_bytes(raw)?;
-            let time = text.map(|text| timestamp::parse_absolute(&String::from_utf8_lossy(&text)));
-            values.time = time.transpose().map_err(time_error)?;
+            let json_text = raw_to_bytes(raw)?;
+            let time =
+                json_text.map(|json_text| timestamp::parse_absolute(&String::from_utf8_lossy(&json_text)));
+            field_values.time = time.transpose().map_err(time_error)?;
         }
-        Ok(values)
+        Ok(field_values)
     }
 }
 
@@ -154,9 +157,9 @@ impl<'de> Visitor<'de> for FieldsVisitor<'_> {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             }
-            let value = map.next_value()?;
+            let raw_value = map.next_value()?;
             for (fields, _) in fields.iter_mut().zip(matches).filter(|(_, is_match)| *is_match) {
-                *fields = Some(value);
+                *fields = Some(raw_value);
             }
         }
         Ok(fields)

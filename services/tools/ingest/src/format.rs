@@ -86,9 +86,10 @@ pub fn conversion_hint(text: &[u8]) -> Option<&'static str> {
 
 /// Returns whether the input may be plain text: its first line does not start like JSON and has no control characters.
 pub fn may_be_text(text: &[u8]) -> bool {
-    let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let first_line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let is_text_byte = |byte: &u8| !byte.is_ascii_control() || b"\t\r".contains(byte);
-    line.first().is_some_and(|first_byte| !b"{[\"'".contains(first_byte)) && line.iter().all(is_text_byte)
+    first_line.first().is_some_and(|first_byte| !b"{[\"'".contains(first_byte))
+        && first_line.iter().all(is_text_byte)
 }
 
 /// Returns the first non-empty lines. The last line may be truncated, so it is dropped unless it is the only one.
@@ -104,21 +105,21 @@ fn leading_lines(text: &[u8]) -> Vec<String> {
 /// Returns whether the lines look like YAML: `name:` or `name: value` entries at any depth, possibly in a list.
 fn is_yaml(text: &[u8]) -> bool {
     let lines = leading_lines(text);
-    let is_entry = |line: &str| {
+    let is_yaml_entry = |line: &str| {
         let line = line.trim_start().trim_start_matches("- ");
         let Some((name, after_colon)) = line.split_once(':') else { return false };
-        let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./".contains(&byte);
+        let is_yaml_key_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./".contains(&byte);
         // A leading level such as `INFO:` indicates a log, not YAML.
         !name.is_empty()
-            && name.bytes().all(is_name)
+            && name.bytes().all(is_yaml_key_byte)
             && name.bytes().any(|byte| byte.is_ascii_alphabetic())
             && !LOG_LEVELS.contains(&name.to_ascii_uppercase().as_str())
             && (after_colon.is_empty() || after_colon.starts_with(' '))
     };
-    let is_item = |line: &str| line.trim_start().starts_with("- ");
+    let is_list_item = |line: &str| line.trim_start().starts_with("- ");
     let is_comment = |line: &str| line.trim_start().starts_with('#');
-    lines.first().is_some_and(|line| is_entry(line) || (is_item(line) && lines.len() > 1))
-        && lines.iter().all(|line| is_entry(line) || is_item(line) || is_comment(line))
+    lines.first().is_some_and(|line| is_yaml_entry(line) || (is_list_item(line) && lines.len() > 1))
+        && lines.iter().all(|line| is_yaml_entry(line) || is_list_item(line) || is_comment(line))
 }
 
 const LOG_LEVELS: [&str; 9] =
@@ -134,7 +135,7 @@ fn is_log(text: &[u8]) -> bool {
             .match_indices(word)
             .any(|(index, _)| index % 3 == 0 && word.len() == 3)
     };
-    let is_time = |word: &str| {
+    let is_timestamp = |word: &str| {
         let digit_count = word.bytes().filter(u8::is_ascii_digit).count();
         let separator_count = word.bytes().filter(|byte| b":-/.TZ+,".contains(byte)).count();
         digit_count >= 4 && separator_count >= 2 && digit_count + separator_count == word.len()
@@ -145,7 +146,7 @@ fn is_log(text: &[u8]) -> bool {
     // Require several words, because a line with only a timestamp is more likely CSV or a JSON value.
     words.len() > 1
         && !line.starts_with(['{', '"'])
-        && (is_time(&words[0])
+        && (is_timestamp(&words[0])
             || is_month(&words[0])
             || words.iter().any(|word| LOG_LEVELS.contains(&word.as_str()))
             || line.split_once(" [").is_some_and(|(_, after_bracket)| {
@@ -157,13 +158,13 @@ fn is_log(text: &[u8]) -> bool {
 fn is_csv(text: &[u8]) -> bool {
     let line = text.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);
-    let is_name = |name: &str| {
+    let is_yaml_key_byte = |name: &str| {
         let name = name.trim().trim_matches('"');
         !name.is_empty() && !name.contains(['{', '}', '[', ']', '"'])
     };
     ['\t', ';', ',']
         .into_iter()
-        .any(|separator| line.contains(separator) && line.split(separator).all(is_name))
+        .any(|separator| line.contains(separator) && line.split(separator).all(is_yaml_key_byte))
 }
 
 #[cfg(test)]
@@ -197,9 +198,9 @@ mod tests {
             let hint = conversion_hint(text).unwrap_or_default();
             assert!(hint.contains(expected), "{text:?}: {hint}");
         }
-        let mut tar = vec![b'a'; 600];
-        tar[257..262].copy_from_slice(b"ustar");
-        assert!(conversion_hint(&tar).unwrap().contains("tar -xOf"));
+        let mut tar_header = vec![b'a'; 600];
+        tar_header[257..262].copy_from_slice(b"ustar");
+        assert!(conversion_hint(&tar_header).unwrap().contains("tar -xOf"));
     }
 
     #[test]

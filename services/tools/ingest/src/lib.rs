@@ -110,8 +110,8 @@ impl Input {
         if metadata.is_dir() {
             return Err(Failure::input(format!("{name} is a directory; specify a file, or - for stdin")));
         }
-        let size = metadata.is_file().then_some(metadata.len());
-        Ok(Self::new(name, size, file))
+        let file_size_bytes = metadata.is_file().then_some(metadata.len());
+        Ok(Self::new(name, file_size_bytes, file))
     }
 
     fn new(name: String, size_bytes: Option<u64>, inner: impl Read + Send + 'static) -> Self {

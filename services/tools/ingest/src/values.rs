@@ -236,7 +236,8 @@ impl ValueSplitter {
     /// Returns the value at `start..end`, after checking what follows it.
     fn take_value(&mut self, start: usize, end: usize) -> SplitResult {
         let trailing_bytes = &self.buffer[end..];
-        let whitespace_len = trailing_bytes.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
+        let whitespace_len =
+            trailing_bytes.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
         match (self.array_state, trailing_bytes.get(whitespace_len).copied()) {
             (_, None) if !self.is_eof => self.need_more(),
             (ArrayState::Outside, None | Some(b'\n')) => {
@@ -276,7 +277,11 @@ impl ValueSplitter {
                 "the JSON value is too large for an event: it exceeds {} bytes",
                 self.max_value_bytes
             );
-            return SplitResult::Invalid(SyntaxError { line_number: self.line_number, reason, is_line_delimited: false });
+            return SplitResult::Invalid(SyntaxError {
+                line_number: self.line_number,
+                reason,
+                is_line_delimited: false,
+            });
         }
         self.incomplete_len = self.buffer.len();
         SplitResult::NeedMore

@@ -11,17 +11,17 @@ fn read_with(is_verbatim: bool, parts: &[&str]) -> (Vec<(u64, String)>, Option<S
     read_from(ValueSplitter::new(is_verbatim, MAX_VALUE_BYTES), parts)
 }
 
-fn read_from(mut values: ValueSplitter, parts: &[&str]) -> (Vec<(u64, String)>, Option<SyntaxError>) {
+fn read_from(mut splitter: ValueSplitter, parts: &[&str]) -> (Vec<(u64, String)>, Option<SyntaxError>) {
     let mut read_values = Vec::new();
     let mut parts = parts.iter();
     loop {
-        match values.next() {
-            SplitResult::Value(Value { line, text }) => {
-                read_values.push((line, String::from_utf8(text.to_vec()).unwrap()));
+        match splitter.next() {
+            SplitResult::Value(RawInputValue { line_number, text }) => {
+                read_values.push((line_number, String::from_utf8(text.to_vec()).unwrap()));
             }
             SplitResult::NeedMore => match parts.next() {
-                Some(part) => values.feed(part.as_bytes()),
-                None => values.finish(),
+                Some(part) => splitter.feed(part.as_bytes()),
+                None => splitter.finish(),
             },
             SplitResult::End => return (read_values, None),
             SplitResult::Invalid(error) => return (read_values, Some(error)),
@@ -41,9 +41,9 @@ fn split_texts(text: &str) -> Vec<String> {
 
 #[test]
 fn returns_line_unchanged_without_line_ending() {
-    let (values, final_error) = read("{\"a\": 1}\n\n  \r\n {\"b\":2} \r\n3\r\n\"x\"");
+    let (splitter, final_error) = read("{\"a\": 1}\n\n  \r\n {\"b\":2} \r\n3\r\n\"x\"");
     let expected = [(1, "{\"a\": 1}"), (4, " {\"b\":2} "), (5, "3"), (6, "\"x\"")];
-    assert_eq!(values, expected.map(|(line, text)| (line, text.to_owned())));
+    assert_eq!(splitter, expected.map(|(line, text)| (line, text.to_owned())));
     assert_eq!(final_error, None);
     assert!(split_texts("").is_empty() && split_texts(" \n\r\n").is_empty());
     assert_eq!(split_texts("1\n\u{feff}2\n\u{feff}"), ["1", "2"]);
@@ -59,14 +59,14 @@ fn text_mode_returns_any_line() {
     }
     let (lines, final_error) =
         read_from(ValueSplitter::for_lines(MAX_VALUE_BYTES), &["a\n", &"x".repeat(2 * MAX_VALUE_BYTES)]);
-    assert_eq!((lines.len(), final_error.map(|error| error.line)), (1, Some(2)));
+    assert_eq!((lines.len(), final_error.map(|error| error.line_number)), (1, Some(2)));
 }
 
 #[test]
 fn splits_multi_line_and_concatenated_values() {
-    let (values, _) = read("{\n  \"a\": 1\n}\n{\n  \"a\": 2\n}\n{}\n");
-    assert_eq!(values.iter().map(|(line, _)| *line).collect::<Vec<_>>(), [1, 4, 7]);
-    assert_eq!(values[1].1, "{\n  \"a\": 2\n}");
+    let (splitter, _) = read("{\n  \"a\": 1\n}\n{\n  \"a\": 2\n}\n{}\n");
+    assert_eq!(splitter.iter().map(|(line, _)| *line).collect::<Vec<_>>(), [1, 4, 7]);
+    assert_eq!(splitter[1].1, "{\n  \"a\": 2\n}");
     assert_eq!(split_texts("{}\n{\n\"a\":1}\n"), ["{}", "{\n\"a\":1}"]);
     assert_eq!(split_texts(r#"{"a":1}{"a":2} {"a":3}"#), [r#"{"a":1}"#, r#"{"a":2}"#, r#"{"a":3}"#]);
 }
@@ -89,31 +89,31 @@ fn splits_array_unless_line_delimited() {
 
 #[test]
 fn returns_value_as_soon_as_complete() {
-    let mut values = ValueSplitter::new(false, MAX_VALUE_BYTES);
-    let mut feed = |part: &str| {
-        values.feed(part.as_bytes());
-        std::iter::from_fn(|| match values.next() {
+    let mut splitter = ValueSplitter::new(false, MAX_VALUE_BYTES);
+    let mut feed_and_drain = |part: &str| {
+        splitter.feed(part.as_bytes());
+        std::iter::from_fn(|| match splitter.next() {
             SplitResult::Value(value) => Some(value.text.len()),
             next => (next != SplitResult::NeedMore).then(|| panic!("{next:?}")),
         })
         .collect::<Vec<_>>()
     };
-    assert_eq!(feed("{}\n[1"), [2]);
-    assert!(feed(",2").is_empty());
-    assert_eq!(feed("]\n3\n"), [5, 1]);
-    assert!(feed("{\"a\":\n").is_empty());
-    assert_eq!(feed("1}\n"), [8]);
+    assert_eq!(feed_and_drain("{}\n[1"), [2]);
+    assert!(feed_and_drain(",2").is_empty());
+    assert_eq!(feed_and_drain("]\n3\n"), [5, 1]);
+    assert!(feed_and_drain("{\"a\":\n").is_empty());
+    assert_eq!(feed_and_drain("1}\n"), [8]);
 }
 
 #[test]
 fn reports_error_position_and_skippability() {
-    let error_of = |text: &str| match read(text) {
-        (values, Some(SyntaxError { line, reason, is_line_delimited })) => {
-            (values.len(), line, reason, is_line_delimited)
+    let read_error_of = |text: &str| match read(text) {
+        (splitter, Some(SyntaxError { line_number, reason, is_line_delimited })) => {
+            (splitter.len(), line_number, reason, is_line_delimited)
         }
         unexpected => panic!("{text}: {unexpected:?}"),
     };
-    for (text, values_before_error, line, reason, is_line_delimited) in [
+    for (text, values_before_error, line_number, reason, is_line_delimited) in [
         ("1\n\n{\"a\":\n4\n5\n", 1, 3, "invalid JSON: EOF while parsing a value (column 5)", true),
         ("{}\n {}}\n", 1, 2, "invalid JSON: trailing characters (column 4)", true),
         ("{'a':1}\n{}\n", 0, 1, "invalid JSON: expected a field name in double quotes (column 2)", true),
@@ -140,26 +140,29 @@ fn reports_error_position_and_skippability() {
         ("[1,2,]\n[3,4]\n", 0, 1, "invalid JSON: expected value (column 6)", true),
     ] {
         assert_eq!(
-            error_of(text),
-            (values_before_error, line, reason.to_owned(), is_line_delimited),
+            read_error_of(text),
+            (values_before_error, line_number, reason.to_owned(), is_line_delimited),
             "{text}"
         );
     }
-    let mut values = ValueSplitter::new(false, MAX_VALUE_BYTES);
-    values.feed(b"1\n{\"a\":1,\n{\"a\":2}\n");
-    assert!(matches!(values.next(), SplitResult::Value(_)));
-    assert!(matches!(values.next(), SplitResult::Invalid(SyntaxError { is_line_delimited: true, .. })));
-    values.skip_line();
-    assert!(matches!(values.next(), SplitResult::Value(Value { line: 3, .. })));
+    let mut splitter = ValueSplitter::new(false, MAX_VALUE_BYTES);
+    splitter.feed(b"1\n{\"a\":1,\n{\"a\":2}\n");
+    assert!(matches!(splitter.next(), SplitResult::Value(_)));
+    assert!(matches!(splitter.next(), SplitResult::Invalid(SyntaxError { is_line_delimited: true, .. })));
+    splitter.skip_line();
+    assert!(matches!(splitter.next(), SplitResult::Value(RawInputValue { line_number: 3, .. })));
 }
 
 #[test]
 fn rejects_unterminated_value_over_limit() {
     let [text, arrays, number, spaces] = ["a", "[", "1", " "].map(|part| part.repeat(2 * MAX_VALUE_BYTES));
     for unterminated in [format!("\"{text}"), arrays, number, spaces] {
-        let mut values = ValueSplitter::new(false, MAX_VALUE_BYTES);
-        values.feed(unterminated.as_bytes());
-        assert!(matches!(values.next(), SplitResult::Invalid(SyntaxError { line: 1, .. })), "{unterminated}");
+        let mut splitter = ValueSplitter::new(false, MAX_VALUE_BYTES);
+        splitter.feed(unterminated.as_bytes());
+        assert!(
+            matches!(splitter.next(), SplitResult::Invalid(SyntaxError { line_number: 1, .. })),
+            "{unterminated}"
+        );
     }
 }
 
@@ -177,10 +180,10 @@ proptest! {
     fn result_is_independent_of_chunking(
         lines in prop::collection::vec(r#"(\{"a":[0-9]\}|-1\.5e-3|\[1,-2\]|\[\{\}\]|"x y"|\{\n"b":-1\}|\{|,)( |\r)?"#, 0..6),
         separator in prop::sample::select(vec!["\n", "\r\n", "\n\n", ""]),
-        split in 0_usize..60,
+        split_index in 0_usize..60,
     ) {
         let text = lines.join(separator);
-        let split = split.min(text.len());
-        prop_assert_eq!(read_with(false, &[&text[..split], &text[split..]]), read(&text));
+        let split_index = split_index.min(text.len());
+        prop_assert_eq!(read_with(false, &[&text[..split_index], &text[split_index..]]), read(&text));
     }
 }

@@ -42,7 +42,8 @@ fn parse_start_time(text: &str) -> Result<Timestamp, String> {
 pub async fn run(args: Args) -> Outcome {
     let client = args.target.tenant_client(TenantName::system(), args.timeout)?;
     let start_position = StartFrom::Time(args.since);
-    let options = ConsumerOptions { from: start_position, timeout: args.timeout, ..ConsumerOptions::default() };
+    let options =
+        ConsumerOptions { from: start_position, timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer(AUDIT_STREAM, options)?;
     let signals = Signals::listen()?;
     let mut call_tracker = CallTracker::default();
@@ -212,8 +213,9 @@ mod tests {
     fn formats_record_as_one_escaped_line() {
         let extra_json_fields = r#","from":"10.0.0.7:5","call":"StreamService.CreateStream","on":"default/o\n\u001b[2J\u202e\"é",
             "outcome":"OK","details":{"partitions":4},"count":1200"#;
-        let record =
-            CallTracker::default().apply(&event("a", "completed", 1_709_553_600_000, extra_json_fields)).unwrap();
+        let record = CallTracker::default()
+            .apply(&event("a", "completed", 1_709_553_600_000, extra_json_fields))
+            .unwrap();
         let cells: Vec<String> =
             format_record(&record).split("  ").map(|cell| cell.trim().to_owned()).collect();
         let cells: Vec<&str> = cells.iter().map(String::as_str).filter(|cell| !cell.is_empty()).collect();

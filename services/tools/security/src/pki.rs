@@ -10,7 +10,7 @@ use meridian_node::certificates::{self, AuthorityDir, IssuedCertificate};
 use meridian_node::config::TlsSection;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output, timestamp};
-use meridian_tls::{CertificateNames, NodeName, CertificateSubject};
+use meridian_tls::{CertificateNames, CertificateSubject, NodeName};
 use meridian_types::{ClusterUuid, NodeId};
 use serde::Deserialize;
 
@@ -152,7 +152,9 @@ pub fn run(command: Command) -> Outcome {
             Ok(Exit::Ok)
         }
         Command::Issue(Issue::User(args)) => issue_principal(&args, "user", CertificateSubject::User),
-        Command::Issue(Issue::Service(args)) => issue_principal(&args, "service", CertificateSubject::Service),
+        Command::Issue(Issue::Service(args)) => {
+            issue_principal(&args, "service", CertificateSubject::Service)
+        }
         Command::Revoke(args) => revoke(&args),
         Command::Show(args) => show(&args),
     }
@@ -172,7 +174,9 @@ impl CaDirArgs {
     /// Prints how to revoke replaced certificates, and warns if the CA's expiry shortened the new certificates'
     /// validity.
     fn print_renewal_notes(&self, issued_certificates: &[IssuedCertificate]) {
-        let replaced_serials = issued_certificates.iter().filter_map(|issued_certificates| issued_certificates.replaced_certificate.as_ref());
+        let replaced_serials = issued_certificates
+            .iter()
+            .filter_map(|issued_certificates| issued_certificates.replaced_certificate.as_ref());
         let replaced_serials: Vec<String> = replaced_serials.map(CertificateNames::serial_text).collect();
         if !replaced_serials.is_empty() {
             let dir = match self.dir.as_path() == Path::new(DEFAULT_CA_DIR) {
@@ -185,7 +189,9 @@ impl CaDirArgs {
                 replaced_serials.join(" ")
             );
         }
-        if let Some(expiry) = issued_certificates.iter().find_map(|issued_certificates| issued_certificates.capped_expiry) {
+        if let Some(expiry) =
+            issued_certificates.iter().find_map(|issued_certificates| issued_certificates.capped_expiry)
+        {
             eprintln!(
                 "the new certificates are valid only until {}, because the CA expires then",
                 timestamp::format_utc(unix_millis(expiry))
@@ -339,7 +345,9 @@ fn tls_section() -> Result<String, Failure> {
     let configured_toml =
         to_toml(&certificates::tls_section(Path::new(NODE_TLS_DIR), Path::new(NODE_TLS_DIR)))?;
     let default_toml = to_toml(&TlsSection::default())?;
-    let non_default_lines = configured_toml.lines().filter(|line| !default_toml.lines().any(|default_toml| default_toml == *line));
+    let non_default_lines = configured_toml
+        .lines()
+        .filter(|line| !default_toml.lines().any(|default_toml| default_toml == *line));
     Ok(non_default_lines.map(|line| format!("{line}\n")).collect())
 }
 
@@ -359,10 +367,14 @@ fn issue_certificate(
     Ok((certificate, key))
 }
 
-fn issue_principal(args: &PrincipalArgs, principal_kind: &str, to_subject: fn(String) -> CertificateSubject) -> Outcome {
+fn issue_principal(
+    args: &PrincipalArgs,
+    principal_kind: &str,
+    to_subject: fn(String) -> CertificateSubject,
+) -> Outcome {
     let name = args.name.strip_prefix(&format!("{principal_kind}:")).unwrap_or(&args.name);
-    let principal =
-        PrincipalName::new(format!("{principal_kind}:{name}")).map_err(|error| Failure::input(error.to_string()))?;
+    let principal = PrincipalName::new(format!("{principal_kind}:{name}"))
+        .map_err(|error| Failure::input(error.to_string()))?;
     let (certificate, key) =
         issue_certificate(&args.signing, &to_subject(name.to_owned()), &format!("{principal_kind}-{name}"))?;
     eprintln!(
@@ -391,9 +403,11 @@ fn revoke(args: &Revoke) -> Outcome {
 fn show(args: &Show) -> Outcome {
     for file in &args.files {
         let certificate_names = CertificateNames::from_file(file)?;
-        let (valid_from_ms, valid_until_ms) = (unix_millis(certificate_names.not_before), unix_millis(certificate_names.not_after));
+        let (valid_from_ms, valid_until_ms) =
+            (unix_millis(certificate_names.not_before), unix_millis(certificate_names.not_after));
         let is_revoked = || certificates::is_revoked(file, &certificate_names);
-        let validity_status = if is_revoked() { "revoked" } else { validity_state(&certificate_names, SystemTime::now()) };
+        let validity_status =
+            if is_revoked() { "revoked" } else { validity_state(&certificate_names, SystemTime::now()) };
         if args.json {
             output::json(&serde_json::json!({
                 "file": file,
@@ -502,7 +516,10 @@ mod tests {
 
         let (billing, day) = (names("service-billing.crt"), Duration::from_secs(24 * 3600));
         let times_to_check = [billing.not_before - day, billing.not_before + day, billing.not_after + day];
-        assert_eq!(times_to_check.map(|time| validity_state(&billing, time)), ["not valid yet", "valid", "expired"]);
+        assert_eq!(
+            times_to_check.map(|time| validity_state(&billing, time)),
+            ["not valid yet", "valid", "expired"]
+        );
 
         let original_crl = std::fs::read(dir.join("ca.crl")).unwrap();
         let certificate = dir.join("service-billing.crt");

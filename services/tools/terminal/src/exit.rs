@@ -106,14 +106,14 @@ fn error_message(
         Some(SdkError::Foreign { code, .. }) => (None, code.is_empty()),
         _ => (None, false),
     };
-    let mut text = error.to_string();
+    let mut full_message = error.to_string();
     if let Some(request_id) = request_id {
-        text += &format!("\nrequest id: {request_id}");
+        full_message += &format!("\nrequest id: {request_id}");
     }
     if let Some(advice) = advice.filter(|_| is_auth_failure) {
-        text += &format!("\n{advice}");
+        full_message += &format!("\n{advice}");
     }
-    text
+    full_message
 }
 
 impl From<ConsumeError> for Failure {

@@ -7,14 +7,14 @@ pub use meridian_types::parse_bytes;
 /// Formats a number with thousands separators, such as `336,776`.
 pub fn count(number: u64) -> String {
     let digits = number.to_string();
-    let mut text = String::with_capacity(digits.len() + digits.len() / 3);
+    let mut grouped_digits = String::with_capacity(digits.len() + digits.len() / 3);
     for (index, digit) in digits.chars().enumerate() {
         if index > 0 && (digits.len() - index).is_multiple_of(3) {
-            text.push(',');
+            grouped_digits.push(',');
         }
-        text.push(digit);
+        grouped_digits.push(digit);
     }
-    text
+    grouped_digits
 }
 
 /// Formats an event count, such as `1 event`.
@@ -28,7 +28,7 @@ pub fn pluralise(number: u64, noun: &str) -> String {
 }
 
 /// Joins words as `a, b or c`.
-pub fn one_of(words: impl IntoIterator<Item = &'static str>) -> String {
+pub fn join_with_or(words: impl IntoIterator<Item = &'static str>) -> String {
     let words: Vec<&str> = words.into_iter().collect();
     match &words[..] {
         [leading_words @ .., last_word] if !leading_words.is_empty() => {
@@ -44,20 +44,20 @@ pub fn bytes(bytes: u64) -> String {
     if bytes < 1024 {
         return format!("{bytes} B");
     }
-    let mut value = bytes as f64 / 1024.0;
+    let mut scaled_size = bytes as f64 / 1024.0;
     let mut unit = UNITS[0];
     for larger_unit in &UNITS[1..] {
-        if value < 1024.0 {
+        if scaled_size < 1024.0 {
             break;
         }
-        value /= 1024.0;
+        scaled_size /= 1024.0;
         unit = larger_unit;
     }
-    format!("{value:.1} {unit}")
+    format!("{scaled_size:.1} {unit}")
 }
 
 /// Formats a duration in a unit that suits its magnitude.
-pub fn time(time: Duration) -> String {
+pub fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs_f64();
     match seconds {
         s if s < 0.001 => format!("{:.0} µs", s * 1e6),
@@ -70,10 +70,12 @@ pub fn time(time: Duration) -> String {
 /// Formats a duration as [`parse_time`] accepts it, in the largest exact unit: `7d`, `36h`, `90m`.
 pub fn exact_time(time: Duration) -> String {
     const UNITS: [(u128, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
-    let ms = time.as_millis();
-    let (unit_ms, unit) =
-        UNITS.into_iter().find(|(unit_ms, _)| ms > 0 && ms.is_multiple_of(*unit_ms)).unwrap_or((1, "ms"));
-    format!("{}{unit}", ms / unit_ms)
+    let duration_ms = time.as_millis();
+    let (unit_ms, unit) = UNITS
+        .into_iter()
+        .find(|(unit_ms, _)| duration_ms > 0 && duration_ms.is_multiple_of(*unit_ms))
+        .unwrap_or((1, "ms"));
+    format!("{}{unit}", duration_ms / unit_ms)
 }
 
 /// Formats an approximate duration compactly: `0.3 s`, `42 s`, `12 min`, `5 h`, `12 d`.
@@ -166,10 +168,13 @@ mod tests {
     fn formats_counts_sizes_and_durations() {
         assert_eq!([count(0), count(999), count(1000), count(336_776)], ["0", "999", "1,000", "336,776"]);
         assert_eq!([bytes(5), bytes(1536), bytes(83 << 20)], ["5 B", "1.5 KiB", "83.0 MiB"]);
-        assert_eq!(time(Duration::from_micros(250)), "250 µs");
-        assert_eq!(time(Duration::from_millis(12)), "12.0 ms");
-        assert_eq!(time(Duration::from_secs(150)), "2 min 30 s");
-        assert_eq!([one_of([]), one_of(["a"]), one_of(["a", "b", "c"])], ["", "a", "a, b or c"]);
+        assert_eq!(format_duration(Duration::from_micros(250)), "250 µs");
+        assert_eq!(format_duration(Duration::from_millis(12)), "12.0 ms");
+        assert_eq!(format_duration(Duration::from_secs(150)), "2 min 30 s");
+        assert_eq!(
+            [join_with_or([]), join_with_or(["a"]), join_with_or(["a", "b", "c"])],
+            ["", "a", "a, b or c"]
+        );
     }
 
     #[test]

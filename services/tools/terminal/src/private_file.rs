@@ -18,7 +18,7 @@ pub fn create(path: &Path) -> Result<File, Failure> {
 /// Replaces a file atomically, creating its directory if needed.
 pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
     create_parent_dir(path)?;
-    meridian_files::replace(path, text.as_bytes(), ReadAccess::Owner)
+    meridian_files::replace_atomically(path, text.as_bytes(), ReadAccess::Owner)
         .map_err(|error| io_failure(path, &error))
 }
 

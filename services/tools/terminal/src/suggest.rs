@@ -9,7 +9,8 @@ pub use meridian_types::did_you_mean as among;
 
 use crate::exit::Failure;
 
-/// The minimum similarity, from 0 to 1, at which a valid word counts as a typo of a keyword: about one wrong letter in seven.
+/// The minimum similarity, from 0 to 1, at which a name counts as a typo of a keyword. It allows about one wrong letter
+/// in seven.
 const MIN_TYPO_SIMILARITY: f64 = 0.8;
 /// Maximum time that an error is delayed to look up suggestions.
 pub const SUGGESTION_LOOKUP_TIMEOUT: Duration = Duration::from_millis(900);

@@ -20,9 +20,9 @@ pub fn append(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<I
     let mut lines: Vec<Vec<String>> = vec![header.collect()];
     lines.extend(rows.into_iter().map(|row| row.iter().map(|cell| format_cell(cell)).collect()));
     let width = |index: usize| lines.iter().filter_map(|line| Some(line.get(index)?.chars().count())).max();
-    let widths: Vec<usize> = (0..columns.len()).map(|index| width(index).unwrap_or(0)).collect();
+    let column_widths: Vec<usize> = (0..columns.len()).map(|index| width(index).unwrap_or(0)).collect();
     for line in &lines {
-        let cells = line.iter().zip(columns).zip(&widths).map(|((cell, column), width)| {
+        let cells = line.iter().zip(columns).zip(&column_widths).map(|((cell, column), width)| {
             let padding = " ".repeat(width - cell.chars().count());
             match column {
                 Column::Text(_) => format!("{cell}{padding}"),
@@ -50,10 +50,10 @@ mod tests {
         let rows = [["größer", "1.50", ""], ["a\u{1b}[2J\n", "100.00", "x"]];
         let page =
             page(&[Text("team"), Number("cost"), Text("note")], rows.map(|row| row.map(String::from).into()));
-        let expected = r"TEAM            COST  NOTE
+        let expected_output = r"TEAM            COST  NOTE
 größer          1.50  -
 a\u{1b}[2J\n  100.00  x
 ";
-        assert_eq!(page.text(), expected);
+        assert_eq!(page.text(), expected_output);
     }
 }

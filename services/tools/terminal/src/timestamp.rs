@@ -72,8 +72,8 @@ fn parse_time(text: &str, hint: &str) -> Result<Timestamp, String> {
 }
 
 fn to_timestamp(text: &str, time: jiff::Timestamp) -> Result<Timestamp, String> {
-    let ms = u64::try_from(time.as_millisecond());
-    ms.map(Timestamp).map_err(|_| format!("invalid time {text:?}: times before 1970 are not supported"))
+    let unix_ms = u64::try_from(time.as_millisecond());
+    unix_ms.map(Timestamp).map_err(|_| format!("invalid time {text:?}: times before 1970 are not supported"))
 }
 
 /// Parses Unix seconds, milliseconds, microseconds or nanoseconds, distinguished by magnitude. Each unit covers the

@@ -34,13 +34,13 @@ fn parse_arg<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
 
 /// Parses a page token, which names the last row of the previous page. Returns `None` for an empty token.
 fn parse_page_token<T: FromStr>(token: &str) -> Result<Option<T>, ApiError> {
-    let invalid_token = |_| {
+    let invalid_token_error = |_| {
         ApiError::new(
             Reason::InvalidArgument,
             "invalid page_token: use the token from the previous page of this list",
         )
     };
-    if token.is_empty() { Ok(None) } else { token.parse().map(Some).map_err(invalid_token) }
+    if token.is_empty() { Ok(None) } else { token.parse().map(Some).map_err(invalid_token_error) }
 }
 
 fn parse_grant(grant: Option<v1::Grant>) -> Result<Grant, ApiError> {
@@ -185,10 +185,10 @@ impl AccessApi {
     }
 
     fn list_tenants(&self, request: &v1::ListTenantsRequest) -> Result<v1::ListTenantsResponse, ApiError> {
-        let previous_page_end: Option<TenantName> = parse_page_token(&request.page_token)?;
+        let last_listed_name: Option<TenantName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
         let rows =
-            state.tenants_after(previous_page_end.as_ref()).filter(|row| self.0.can_see_tenant(&row.name));
+            state.tenants_after(last_listed_name.as_ref()).filter(|row| self.0.can_see_tenant(&row.name));
         let rows = rows.map(|row| v1::Tenant { name: row.name.to_string() });
         let (tenants, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());
         Ok(v1::ListTenantsResponse { tenants, next_page_token })
@@ -221,9 +221,9 @@ impl AccessApi {
         &self,
         request: &v1::ListServiceAccountsRequest,
     ) -> Result<v1::ListServiceAccountsResponse, ApiError> {
-        let previous_page_end: Option<PrincipalName> = parse_page_token(&request.page_token)?;
+        let last_listed_name: Option<PrincipalName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.access().accounts_after(previous_page_end.as_ref()).map(|row| v1::ServiceAccount {
+        let rows = state.access().accounts_after(last_listed_name.as_ref()).map(|row| v1::ServiceAccount {
             name: row.name.to_string(),
             description: row.description.clone(),
             created_at_ms: row.created_at.0,
@@ -238,12 +238,13 @@ impl AccessApi {
     ) -> Result<v1::SetHomeTenantResponse, ApiError> {
         let v1::HomeTenant { principal, tenant, automatic } = home_tenant.unwrap_or_default();
         let principal: PrincipalName = parse_arg(&principal)?;
-        let home = if tenant.is_empty() {
+        let new_home_tenant = if tenant.is_empty() {
             None
         } else {
             Some(HomeTenant { tenant: parse_arg(&tenant)?, automatic })
         };
-        let changed = self.commit_access_change(AccessChange::SetHomeTenant(principal, home)).await?;
+        let changed =
+            self.commit_access_change(AccessChange::SetHomeTenant(principal, new_home_tenant)).await?;
         Ok(v1::SetHomeTenantResponse { changed })
     }
 
@@ -251,21 +252,21 @@ impl AccessApi {
         &self,
         request: &v1::ListHomeTenantsRequest,
     ) -> Result<v1::ListHomeTenantsResponse, ApiError> {
-        let previous_page_end: Option<PrincipalName> = parse_page_token(&request.page_token)?;
+        let last_listed_name: Option<PrincipalName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.access().home_tenants_after(previous_page_end.as_ref()).map(|(principal, home)| {
-            v1::HomeTenant {
+        let rows = state.access().home_tenants_after(last_listed_name.as_ref()).map(
+            |(principal, new_home_tenant)| v1::HomeTenant {
                 principal: principal.to_string(),
-                tenant: home.tenant.to_string(),
-                automatic: home.automatic,
-            }
-        });
+                tenant: new_home_tenant.tenant.to_string(),
+                automatic: new_home_tenant.automatic,
+            },
+        );
         let (home_tenants, next_page_token) = paginate(rows, request.page_size, |row| row.principal.clone());
         Ok(v1::ListHomeTenantsResponse { home_tenants, next_page_token })
     }
 
-    /// If `grant` gives a single-tenant principal access to a second tenant, first records the existing one as its home
-    /// (default) tenant, so that running clients keep using it.
+    /// Call before adding `grant`. If the grant gives a principal access to a second tenant, records the first tenant
+    /// as the principal's home (default) tenant, so that its running clients keep using that tenant.
     async fn preserve_home_tenant(&self, grant: &Grant) -> Result<(), ApiError> {
         let state = self.0.catalog().state();
         let (access, principal) = (state.access(), &grant.principal);
@@ -273,12 +274,12 @@ impl AccessApi {
         let by_cluster_owner = self.0.can_see(&Resource::Cluster);
         let may_have_running_clients = access.keys().any(|key| key.principal == *principal)
             || (principal.kind() == PrincipalKind::Service && self.0.config().client_certificates);
-        // A principal without clients is still being set up, so the order of its grants must not decide its home
-        // tenant.
+        // Record no home (default) tenant for a principal without clients. Such a principal is still being set up, so
+        // the order of its grants must not matter.
         if by_cluster_owner && !may_have_running_clients {
             return Ok(());
         }
-        if let Some(node) = state.nodes().find(|node| !node.supports(FeatureLevel::V0_3)) {
+        if let Some(node) = state.nodes().find(|node| !node.supports_level(FeatureLevel::V0_3)) {
             if by_cluster_owner {
                 return Ok(());
             }
@@ -325,9 +326,9 @@ impl AccessApi {
     }
 
     fn list_keys(&self, request: &v1::ListApiKeysRequest) -> Result<v1::ListApiKeysResponse, ApiError> {
-        let previous_page_end: Option<KeyId> = parse_page_token(&request.page_token)?;
+        let last_listed_name: Option<KeyId> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.access().keys_after(previous_page_end).map(|key| {
+        let rows = state.access().keys_after(last_listed_name).map(|key| {
             // Include uses of the API key that this node has not yet recorded in the catalog, such as the current
             // call.
             let last_used = self.0.used_keys().last_used(key.id).max(key.last_used);
@@ -356,9 +357,9 @@ impl AccessApi {
     }
 
     fn list_grants(&self, request: &v1::ListGrantsRequest) -> Result<v1::ListGrantsResponse, ApiError> {
-        let previous_page_end: Option<Grant> = parse_page_token(&request.page_token)?;
+        let last_listed_name: Option<Grant> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.access().grants().iter_after(previous_page_end.as_ref());
+        let rows = state.access().grants().iter_after(last_listed_name.as_ref());
         let is_granted_to_caller = |grant: &Grant| self.0.principal() == Some(&grant.principal);
         let rows = rows.filter(|grant| is_granted_to_caller(grant) || self.0.can_see(&grant.resource));
         let (grants, next_page_token) = paginate(rows, request.page_size, Grant::to_string);

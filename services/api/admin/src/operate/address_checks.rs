@@ -79,8 +79,8 @@ impl AddressService for AddressServer {
         &self,
         request: Request<v1::Hello>,
     ) -> Result<Response<v1::CheckAddressesResponse>, Status> {
-        let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
-        let admin = self.admin.get().ok_or_else(not_ready)?;
+        let not_ready_error = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
+        let admin = self.admin.get().ok_or_else(not_ready_error)?;
         let peer = PeerHello::from_inbound(request.get_ref(), request.extensions())?;
         peer.check_compatible(admin.local_node())?;
         (self.peer_validator)(&peer)?;
@@ -88,8 +88,8 @@ impl AddressService for AddressServer {
         let unreached = admin.probe_addresses(node).await;
         let (newly_unreachable, newly_reachable) =
             admin.unreachable_addresses().record(node, unreached.clone(), Instant::now());
-        for UnreachedAddress { address, why, .. } in &newly_unreachable {
-            tracing::warn!(%node, address, why, "a running node is unreachable at its advertised address");
+        for UnreachedAddress { address, why: failure_reason, .. } in &newly_unreachable {
+            tracing::warn!(%node, address, failure_reason, "a running node is unreachable at its advertised address");
         }
         for UnreachedAddress { address, .. } in &newly_reachable {
             tracing::info!(%node, address, "a node's address is no longer reported as unreachable: the address responds again, or the \
@@ -157,11 +157,11 @@ impl Admin {
         let (newly_unreachable, newly_reachable) =
             self.unreachable_addresses().record(node, unreached, Instant::now());
         for entry in &newly_unreachable {
-            let (audience_name, UnreachedAddress { address, why, .. }) =
+            let (audience_name, UnreachedAddress { address, why: failure_reason, .. }) =
                 (listener_audience(entry.listener()), entry);
             tracing::warn!(
                 address,
-                why,
+                failure_reason,
                 "this node is unreachable at the address that it advertises to {audience_name}. Correct the \
                  address in node.toml, register the new address with `meridian node add --config FILE`, \
                  and restart the node"
@@ -176,17 +176,22 @@ impl Admin {
     async fn probe_addresses(&self, node: NodeId) -> Vec<UnreachedAddress> {
         let Some(row) = self.catalog().state().node(node).cloned() else { return Vec::new() };
         let addresses = [(Listener::Peer, &row.peer_address), (Listener::Client, &row.client_address)];
-        let probe = addresses.map(|(listener, address)| {
+        let probe_attempts = addresses.map(|(listener, address)| {
             let row = &row;
             async move {
-                let probe =
+                let probe_attempts =
                     tokio::time::timeout(DIAL_TIMEOUT, self.probe_address(row, listener, address)).await;
-                let why =
-                    probe.unwrap_or_else(|_| Err("timed out waiting for a response".to_owned())).err()?;
-                Some(UnreachedAddress { listener: listener.into(), address: address.clone(), why })
+                let failure_reason = probe_attempts
+                    .unwrap_or_else(|_| Err("timed out waiting for a response".to_owned()))
+                    .err()?;
+                Some(UnreachedAddress {
+                    listener: listener.into(),
+                    address: address.clone(),
+                    why: failure_reason,
+                })
             }
         });
-        join_all(probe).await.into_iter().flatten().collect()
+        join_all(probe_attempts).await.into_iter().flatten().collect()
     }
 
     async fn probe_address(&self, node: &NodeRow, listener: Listener, address: &str) -> Result<(), String> {
@@ -204,16 +209,18 @@ impl Admin {
         if listener == Listener::Peer {
             // Name the expected cluster and node, so that any other node at this address rejects the call.
             let cluster = self.local_node().cluster.to_string();
-            let cluster =
-                cluster.parse().map_err(|_| "internal error: the cluster UUID cannot be sent in a request header".to_owned())?;
+            let cluster = cluster.parse().map_err(|_| {
+                "internal error: the cluster UUID cannot be sent in a request header".to_owned()
+            })?;
             request.metadata_mut().insert(CLUSTER_METADATA_KEY, cluster);
             request.metadata_mut().insert(NODE_METADATA_KEY, node.id.0.into());
         }
         match ClusterServiceClient::new(channel).get_topology(request).await {
             Ok(response) => {
                 let (responder, cluster) = (response.get_ref().node, &response.get_ref().cluster_uuid);
-                let is_expected = responder == node.id.0 && *cluster == self.local_node().cluster.to_string();
-                if is_expected {
+                let is_expected_node =
+                    responder == node.id.0 && *cluster == self.local_node().cluster.to_string();
+                if is_expected_node {
                     Ok(())
                 } else {
                     Err(format!("the address belongs to node {responder} of cluster {cluster}"))

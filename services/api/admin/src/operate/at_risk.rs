@@ -52,9 +52,11 @@ impl Admin {
     pub(crate) async fn at_risk(&self) -> Result<RiskReport, ApiError> {
         let origin = self.host().local_origin();
         let state = self.catalog().state();
-        let shards = state.region(origin.region).map_or(0, |region| region.shard_count);
-        self.at_risk_for_shards((0..shards).map(|shard_number| ShardId { origin, no: ShardNo(shard_number) }))
-            .await
+        let shard_count = state.region(origin.region).map_or(0, |region| region.shard_count);
+        self.at_risk_for_shards(
+            (0..shard_count).map(|shard_number| ShardId { origin, no: ShardNo(shard_number) }),
+        )
+        .await
     }
 
     /// Returns the data at risk: what other regions have not yet replicated from `shards`.
@@ -103,31 +105,32 @@ mod tests {
 
     #[test]
     fn merges_reports_by_region() {
-        let backlog =
+        let build_backlog =
             |events| v1::Backlog { events, bytes: 10 * events, oldest_ms: events, age_unknown: false };
-        let link = |region: &str, events, known| v1::Link {
+        let build_link = |region: &str, events, known| v1::Link {
             region: region.to_owned(),
-            backlog: Some(backlog(events)),
+            backlog: Some(build_backlog(events)),
             known,
             ..v1::Link::default()
         };
-        let risk = |events| v1::AtRisk { unknown_shards: 1, ..risk_from_backlog(backlog(events)) };
-        let parts = vec![
-            (vec![link("eu", 1, Some(true)), link("ap", 2, Some(true))], risk(1)),
-            (vec![link("eu", 5, Some(false))], risk(7)),
+        let build_at_risk =
+            |events| v1::AtRisk { unknown_shards: 1, ..risk_from_backlog(build_backlog(events)) };
+        let node_reports = vec![
+            (vec![build_link("eu", 1, Some(true)), build_link("ap", 2, Some(true))], build_at_risk(1)),
+            (vec![build_link("eu", 5, Some(false))], build_at_risk(7)),
         ];
-        let (links, total_at_risk) = merge_reports(parts);
-        let combined_backlog = v1::Backlog { oldest_ms: 5, ..backlog(6) };
+        let (links, total_at_risk) = merge_reports(node_reports);
+        let combined_backlog = v1::Backlog { oldest_ms: 5, ..build_backlog(6) };
         assert_eq!(
             links,
             [
-                link("ap", 2, Some(true)),
-                v1::Link { backlog: Some(combined_backlog), ..link("eu", 0, Some(false)) }
+                build_link("ap", 2, Some(true)),
+                v1::Link { backlog: Some(combined_backlog), ..build_link("eu", 0, Some(false)) }
             ]
         );
         assert_eq!(
             total_at_risk,
-            v1::AtRisk { oldest_ms: 7, unknown_shards: 2, ..risk_from_backlog(backlog(8)) }
+            v1::AtRisk { oldest_ms: 7, unknown_shards: 2, ..risk_from_backlog(build_backlog(8)) }
         );
     }
 }

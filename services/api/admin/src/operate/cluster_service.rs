@@ -22,7 +22,7 @@ pub(crate) struct ClusterApi(pub Admin);
 
 impl ClusterApi {
     async fn topology(&self) -> v1::GetTopologyResponse {
-        let deciders = self.0.placement_voters().await;
+        let placement_voters = self.0.placement_voters().await;
         let supported_feature_level =
             self.0.catalog().state().nodes().map(|node| node.max_feature_level).min();
         v1::GetTopologyResponse {
@@ -33,7 +33,7 @@ impl ClusterApi {
             region: self.0.local_node().region.to_string(),
             catalog_leader: self.0.catalog().status().leader.map(|node| node.0),
             replication: u32::try_from(self.0.region().placement().replication_factor()).unwrap_or(u32::MAX),
-            deciders,
+            deciders: placement_voters,
             supported_feature_level: supported_feature_level.unwrap_or_default(),
         }
     }
@@ -62,9 +62,9 @@ impl ClusterApi {
                     .region(extent.lane.origin.region)
                     .map(|region| region.name.to_string())
                     .unwrap_or_default(),
-                start: extent.start.0,
-                end: extent.end.0,
-                bytes: extent.bytes,
+                start: extent.start_offset.0,
+                end: extent.end_offset.0,
+                bytes: extent.retained_bytes,
             })
             .collect();
         Ok(v1::ListLanesResponse {

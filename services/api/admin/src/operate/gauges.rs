@@ -50,7 +50,7 @@ fn update_shard_gauges(admin: &Admin) {
     metrics.frame_repairs.set(repaired_frames);
     metrics.repaired_frames.set(saturating_i64(repaired_frames));
     metrics.stored_bytes.set(saturating_i64(stored_bytes));
-    metrics.leaderless_shards.set(saturating_i64(admin.region().leaderless_count()));
+    metrics.leaderless_shards.set(saturating_i64(admin.region().leaderless_shard_count()));
     metrics.disk_full.set(i64::from(admin.host().is_full()));
     let volume = admin.host().volume_usage();
     metrics.volume_size_bytes.set(saturating_i64(volume.bytes));
@@ -65,11 +65,19 @@ fn update_shard_gauges(admin: &Admin) {
 /// Sets the data-at-risk gauges of a region.
 pub(crate) fn set_at_risk_gauges(metrics: &Metrics, region: &str, at_risk: &AtRisk) {
     let label = RegionLabel { region: region.to_owned() };
-    let age = (!at_risk.age_unknown).then_some(Duration::from_millis(at_risk.oldest_ms));
+    let oldest_event_age = (!at_risk.age_unknown).then_some(Duration::from_millis(at_risk.oldest_ms));
     set_or_remove(&metrics.at_risk_events, &label, Some(saturating_i64(at_risk.events)));
     set_or_remove(&metrics.at_risk_bytes, &label, Some(saturating_i64(at_risk.bytes)));
-    set_or_remove(&metrics.at_risk_seconds, &label, age.map(|age| age.as_secs_f64()));
-    set_or_remove(&metrics.at_risk_ms, &label, age.map(|age| saturating_i64(age.as_millis())));
+    set_or_remove(
+        &metrics.at_risk_seconds,
+        &label,
+        oldest_event_age.map(|oldest_event_age| oldest_event_age.as_secs_f64()),
+    );
+    set_or_remove(
+        &metrics.at_risk_ms,
+        &label,
+        oldest_event_age.map(|oldest_event_age| saturating_i64(oldest_event_age.as_millis())),
+    );
     set_or_remove(&metrics.at_risk_unknown_shards, &label, Some(at_risk.unknown_shards.into()));
 }
 
@@ -77,7 +85,7 @@ fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
     for link in links {
         let source = link.origin_region.as_ref().map(ToString::to_string).unwrap_or_default();
         let label = SourceLabel { source };
-        let if_known = |count| link.is_lag_known.then(|| saturating_i64(count));
+        let gauge_if_lag_known = |count| link.is_lag_known.then(|| saturating_i64(count));
         let age = link.oldest_missing_age.filter(|_| link.is_lag_known);
         for (family, flag) in [
             (&metrics.link_backlog_known, link.is_lag_known),
@@ -86,8 +94,8 @@ fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
         ] {
             family.get_or_create(&label).set(flag.into());
         }
-        set_or_remove(&metrics.link_backlog_events, &label, if_known(link.lag_events));
-        set_or_remove(&metrics.link_backlog_bytes, &label, if_known(link.lag_bytes));
+        set_or_remove(&metrics.link_backlog_events, &label, gauge_if_lag_known(link.lag_events));
+        set_or_remove(&metrics.link_backlog_bytes, &label, gauge_if_lag_known(link.lag_bytes));
         set_or_remove(&metrics.link_backlog_seconds, &label, age.map(|age| age.as_secs_f64()));
         set_or_remove(&metrics.link_backlog_ms, &label, age.map(|age| saturating_i64(age.as_millis())));
         set_or_remove(&metrics.link_round_trip_seconds, &label, link.round_trip.map(|rtt| rtt.as_secs_f64()));

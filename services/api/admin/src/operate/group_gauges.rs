@@ -33,7 +33,8 @@ struct GroupSnapshot {
     label: StreamGroupLabel,
     stream: Arc<StreamRow>,
     cursor: Cursor,
-    /// For a work queue, the number of settled events beyond the cursor, and its event counts.
+    /// For a work queue: the number of finished (settled) events after the queue's cursor, and the number of events in
+    /// each state.
     queue: Option<(u64, QueueCounts)>,
 }
 
@@ -68,8 +69,8 @@ pub(super) async fn update_group_gauges(admin: &Admin) {
     set_gauges(admin.metrics(), &groups);
 }
 
-/// Refreshes a group, so that a takeover by another region or deleted events are noticed even while its members are
-/// idle.
+/// Refreshes a group's state even while its members are idle, to detect a takeover by another region or the deletion of
+/// events.
 async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId, cell: Arc<GroupCell>) {
     let is_global =
         cell.lock().is_some_and(|state| state.group.as_ref().is_some_and(|group| group.is_global));
@@ -90,7 +91,7 @@ async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId,
 fn oldest_groups(admin: &Admin) -> Vec<(Arc<Coordinator>, GroupId, Arc<GroupCell>)> {
     let mut groups_by_age: BTreeMap<(Timestamp, GroupId), _> = BTreeMap::new();
     for coordinator in admin.groups().coordinators().all() {
-        groups_by_age.extend(coordinator.cells().into_iter().filter_map(|(id, cell)| {
+        groups_by_age.extend(coordinator.group_cells().into_iter().filter_map(|(id, cell)| {
             let created_at = cell.state.get()?.lock().group.as_ref()?.created_at;
             Some(((created_at, id.clone()), (coordinator.clone(), id, cell)))
         }));
@@ -103,8 +104,8 @@ fn snapshot_group(admin: &Admin, id: &GroupId, cell: &GroupCell) -> Option<Group
     let stream = catalog.stream(id.stream)?.clone();
     let label =
         StreamGroupLabel { stream: qualified_stream_name(&catalog, id.stream), group: id.name.clone() };
-    // Locking also prevents the group's eviction from memory. A group whose members have all died gets no requests,
-    // but still needs its lag exported.
+    // Taking the lock also keeps the group from being evicted from memory. That matters if all members have died: the
+    // group then gets no requests, but its lag must still be exported.
     let state = cell.lock()?;
     let Some(queue_state) = &state.queue_state else {
         let cursor = state.group.as_ref()?.cursor(|_| true);
@@ -125,15 +126,18 @@ fn unprocessed_count_and_age(lag: &GroupLag, queue: Option<&(u64, QueueCounts)>)
     let (settled_events, redriven) =
         queue.map_or((0, 0), |(settled_events, counts)| (*settled_events, counts.redriven));
     let events = lag.events.saturating_sub(settled_events);
-    // Redriven events were dead-lettered earlier, so the cursor has already passed them.
+    // Add the redriven events (dead letters that were queued again). The lag omits them, because they lie before the
+    // queue's cursor.
     (events + redriven, if events > 0 { lag.oldest_ms } else { 0 })
 }
 
 fn set_gauges(metrics: &Metrics, groups: &[GroupMetrics]) {
-    let lags = || groups.iter().filter_map(|group| Some((&group.label, group.lag?)));
-    metrics.group_lag_events.set(lags().map(|(label, (events, _))| (label.clone(), events)).collect());
-    let seconds = |ms| Duration::from_millis(ms).as_secs_f64();
-    metrics.group_lag_seconds.set(lags().map(|(label, (_, age))| (label.clone(), seconds(age))).collect());
+    let known_lags = || groups.iter().filter_map(|group| Some((&group.label, group.lag?)));
+    metrics.group_lag_events.set(known_lags().map(|(label, (events, _))| (label.clone(), events)).collect());
+    let ms_to_seconds = |ms| Duration::from_millis(ms).as_secs_f64();
+    metrics
+        .group_lag_seconds
+        .set(known_lags().map(|(label, (_, age))| (label.clone(), ms_to_seconds(age))).collect());
     let queue_series = |count: fn(&QueueCounts) -> u64| -> Vec<(StreamGroupLabel, u64)> {
         let queues = groups.iter().filter_map(|group| Some((&group.label, group.queue.as_ref()?)));
         queues.map(|(label, counts)| (label.clone(), count(counts))).collect()

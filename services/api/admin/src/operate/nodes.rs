@@ -213,7 +213,7 @@ impl Admin {
             ApiError::new(Reason::InvalidArgument, message)
         })?;
         let origin_to_restore = Origin { region: region.id, incarnation: Incarnation(incarnation) };
-        let recovered = PastIncarnation {
+        let legacy_past_incarnation = PastIncarnation {
             origin: origin_to_restore,
             remote_seqs: request.recovered.into_iter().map(Seq).collect(),
             ..PastIncarnation::default()
@@ -223,7 +223,7 @@ impl Admin {
         // Older clients send `recovered` instead of `past`.
         let past_incarnations = past_incarnations
             .into_iter()
-            .chain((!recovered.remote_seqs.is_empty()).then_some(recovered))
+            .chain((!legacy_past_incarnation.remote_seqs.is_empty()).then_some(legacy_past_incarnation))
             .collect();
         let nodes = |ids: Vec<u32>| ids.into_iter().map(NodeId).collect::<Vec<_>>();
         let restore = RestoreRegion {
@@ -237,7 +237,8 @@ impl Admin {
         let (region_id, lost_nodes) = (region.id, restore.lost_nodes.clone());
         self.reject_if_alive(lost_nodes.clone(), "start or drain the nodes that are down", timeout / 4)
             .await?;
-        // Survey the surviving data again, because the client may reach fewer nodes than this node does.
+        // Ask the nodes again which of the region's data has survived, because this node may reach more nodes than the
+        // client did.
         let (surveyed_incarnations, _) =
             survey_surviving_data(&state, &restore, &BTreeSet::new(), timeout / 4).await;
         let restore = RestoreRegion {
@@ -266,16 +267,16 @@ impl Admin {
         timeout: Duration,
     ) -> Result<(), ApiError> {
         let timeout = timeout.min(LIVENESS_TIMEOUT);
-        let Some((node, witness)) = find_live_suspect(self.catalog(), lost_nodes, timeout).await else {
+        let Some((node, witness_node)) = find_live_suspect(self.catalog(), lost_nodes, timeout).await else {
             return Ok(());
         };
-        let witness = if witness == self.local_node().node {
+        let witness_node = if witness_node == self.local_node().node {
             "this node".to_owned()
         } else {
-            format!("node {witness}")
+            format!("node {witness_node}")
         };
         let message = format!(
-            "cannot treat node {node} as lost: it is still running and {witness} can reach it, so its \
+            "cannot treat node {node} as lost: it is still running and {witness_node} can reach it, so its \
              disk is not lost. Instead, {suggested_action}. To abandon node {node} permanently, stop it \
              first"
         );
@@ -328,13 +329,13 @@ impl Admin {
             if !is_member && self.region().has_left_group(node) {
                 return Ok(());
             }
-            let any_change = async {
+            let raft_state_changed = async {
                 tokio::select! {
                     _ = catalog.changed() => {}
                     _ = placement.changed() => {}
                 }
             };
-            if timeout_at(deadline, any_change).await.is_err() {
+            if timeout_at(deadline, raft_state_changed).await.is_err() {
                 let message = format!(
                     "the removal of node {node} has not finished: the node is still a voter in a Raft \
                      group. Check that a majority of the group's other voters is running, then try \

@@ -47,10 +47,10 @@ impl Admin {
         request: &v1::MoveShardRequest,
     ) -> Result<v1::MoveShardResponse, ApiError> {
         let origin = meridian_wire::parse_origin(request.origin.as_ref())?;
-        let no = u16::try_from(request.number).map_err(|_| {
+        let shard_number = u16::try_from(request.number).map_err(|_| {
             ApiError::new(Reason::InvalidArgument, format!("shard {} does not exist", request.number))
         })?;
-        let shard = ShardId { origin, no: ShardNo(no) };
+        let shard = ShardId { origin, no: ShardNo(shard_number) };
         let (from, to) = (NodeId(request.from), NodeId(request.to));
         self.propose_placement(PlacementChange::Move { shard, from, to }).await?;
         Ok(v1::MoveShardResponse {})

@@ -20,7 +20,7 @@ use crate::admin::Admin;
 use crate::operate::overview::local_region::fetch_node_report;
 use meridian_gateway::subscribe::subscription::stalls::describe_skip;
 use meridian_gateway::subscribe::subscription::stalls::describe_transaction;
-use meridian_overview::review_skip;
+use meridian_overview::review_skipped_transaction;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_transport::metrics::SourceLabel;
 
@@ -29,8 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPORTED_TRANSACTIONS: usize = 1000;
 /// Maximum changes in one placement command.
 const CHANGES_PER_COMMAND: usize = 500;
-/// How long, in milliseconds, a transaction that was skipped but later committed is counted in
-/// `skipped_committed_transactions`.
+/// How long, in milliseconds, the metric `skipped_committed_transactions` counts a stalled transaction that was skipped
+/// but later committed.
 const COMMITTED_SKIP_ALERT_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Lanes whose readers are blocked by open transactions, each with its end offset and those transactions.
@@ -74,7 +74,8 @@ impl Admin {
         {
             let stalled_for = overview_state.stalls.lock().stalled_for(lane, now);
             let (Some(age), Some(stream)) = (stalled_for, catalog.stream(lane.stream)) else { continue };
-            let is_overdue = skip_stalled_after(&stream.settings.labels).is_some_and(|limit| age >= limit);
+            let is_auto_skip_due =
+                skip_stalled_after(&stream.settings.labels).is_some_and(|limit| age >= limit);
             for OpenTransaction { producer, first_offset, .. } in open_transactions {
                 let row = v1::StalledTransaction {
                     producer_id: producer.0,
@@ -82,7 +83,7 @@ impl Admin {
                     age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
                     ..describe_transaction(self.gateway(), lane, first_offset, State::Stalled)
                 };
-                overdue_transactions.extend(is_overdue.then(|| row.clone()));
+                overdue_transactions.extend(is_auto_skip_due.then(|| row.clone()));
                 stalled_transactions.insert((lane, first_offset));
                 report.push(row);
             }
@@ -137,8 +138,9 @@ impl Admin {
                 (&metrics.skipped_committed_transactions, State::Committed, COMMITTED_SKIP_ALERT_MS),
             ] {
                 let rows = report.iter().filter(|row| row.origin_region == label.source);
-                let count = rows.filter(|row| row.state() == state && row.age_ms <= max_age_ms).count();
-                family.get_or_create(&label).set(i64::try_from(count).unwrap_or(i64::MAX));
+                let transaction_count =
+                    rows.filter(|row| row.state() == state && row.age_ms <= max_age_ms).count();
+                family.get_or_create(&label).set(i64::try_from(transaction_count).unwrap_or(i64::MAX));
             }
         }
     }
@@ -157,8 +159,8 @@ impl Admin {
                     changes.push(PlacementChange::RemoveSkip(skip));
                     continue;
                 }
-                // Wait until the skipped range is applied locally, because the index reports any batch that it has no
-                // row for as committed.
+                // Wait until this node has applied the skipped offsets. Before that, the storage index has no entry
+                // for the batch and would wrongly report it as committed.
                 if reader.lane(lane)?.is_none_or(|state| state.end < lane_end_offset) {
                     continue;
                 }
@@ -166,7 +168,7 @@ impl Admin {
                     .transaction_outcomes(lane, first_offset, lane_end_offset)?
                     .status(producer, first_offset);
                 let is_stored = reader.lane(lane)?.is_some_and(|state| state.start < lane_end_offset);
-                changes.extend(review_skip(
+                changes.extend(review_skipped_transaction(
                     skip,
                     is_stored.then_some(outcome),
                     admin.reads().has_live_origin(lane),
@@ -205,7 +207,8 @@ impl Admin {
         let placement = self.region().placement();
         transactions.retain(|transaction| {
             let Some(Ok(lane)) = transaction.lane.as_ref().map(Lane::try_from) else { return false };
-            // Also check placement, because a node's report can be a second old and miss the latest skip.
+            // Also check the skips in the placement state, because a node's status report can be a second old and miss
+            // a transaction that was just skipped.
             let is_stalled =
                 transaction.state() == State::Stalled && placement.skipped_before(lane).0 < transaction.next;
             is_stalled
@@ -221,7 +224,7 @@ impl Admin {
 
     async fn record_skips(&self, stalled_transactions: &[v1::StalledTransaction]) -> Result<(), ApiError> {
         let skipped_at = self.clock().now();
-        let change = |row: &v1::StalledTransaction| {
+        let to_skip_change = |row: &v1::StalledTransaction| {
             Some(PlacementChange::PutSkip(SkippedTransaction {
                 lane: Lane::try_from(row.lane.as_ref()?).ok()?,
                 producer: ProducerId(row.producer_id),
@@ -231,7 +234,7 @@ impl Admin {
                 committed_at: None,
             }))
         };
-        let changes: Vec<PlacementChange> = stalled_transactions.iter().filter_map(change).collect();
+        let changes: Vec<PlacementChange> = stalled_transactions.iter().filter_map(to_skip_change).collect();
         self.propose_skip_changes(&changes).await
     }
 

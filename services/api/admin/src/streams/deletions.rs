@@ -21,13 +21,13 @@ use meridian_gateway::admission::resolve::no_pending_deletion;
 use meridian_transport::pages::PageBudget;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for reading lane end offsets before a deletion. Events of lanes with an unknown end count as later than the
-/// deletion.
+/// Timeout for reading a stream's end offsets before the stream is deleted. If a lane's end stays unknown, its events
+/// count as accepted after the deletion.
 const END_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often this region is checked for stray events.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a node waits after learning of a deletion before it checks for stray events, so that the deleting node has
-/// recorded the confirmations and in-flight publishes are stored.
+/// Delay between learning of a stream deletion and checking for stray events (events accepted after the deletion). In
+/// this time, the deleting node records which nodes confirmed, and in-flight publishes are stored.
 const STRAY_CHECK_DELAY: Duration = Duration::from_secs(10);
 const MAX_LANES_PER_COMMAND: usize = 2000;
 const MAX_PAGE_SIZE: u32 = 100;
@@ -46,7 +46,7 @@ impl Admin {
         let extents = self.reads().extents(row.id, self.reads().shards_of_stream(row), None);
         match tokio::time::timeout(END_LOOKUP_TIMEOUT, extents).await {
             Ok(Ok(extents)) => {
-                extents.iter().for_each(|e| end_offsets.set(e.lane.origin, e.lane.partition, e.end));
+                extents.iter().for_each(|e| end_offsets.set(e.lane.origin, e.lane.partition, e.end_offset));
             }
             Ok(Err(error)) => {
                 tracing::warn!(%error, stream = %row.id, "failed to read the stream's end offsets")
@@ -56,8 +56,8 @@ impl Admin {
         end_offsets
     }
 
-    /// Raises the feature level so that the events of deleted streams are dropped, or failing that, so that deletions
-    /// are at least recorded. Every node must support the level.
+    /// Raises the cluster's feature level to `Retention`, at which the events of deleted streams are dropped. If a node
+    /// lacks that level, tries `Deletions`, at which deletions are only recorded.
     pub(crate) async fn enable_deletion_tracking(&self) {
         let result = match self.gateway().raise_feature_level(FeatureLevel::Retention).await {
             Err(error) if error.reason == Reason::CatalogRefused => {
@@ -72,8 +72,8 @@ impl Admin {
         }
     }
 
-    /// Records which nodes confirmed a deletion, and the pre-deletion end offsets of the other nodes' lanes. Retries
-    /// continue in the background after this returns.
+    /// Records in the catalog which nodes confirmed a stream deletion. For nodes that did not confirm, records the end
+    /// offsets that their lanes had before the deletion. Retries continue in the background after this returns.
     pub(crate) async fn record_deletion_acks(
         &self,
         stream: StreamId,
@@ -97,12 +97,12 @@ impl Admin {
                 .copied()
                 .filter(|node| !unconfirmed_nodes.contains(node))
                 .collect();
-            // Record the confirming nodes after the end offsets, so that no events count as stray (accepted after the
-            // deletion) only because their lane's end is missing.
-            let parts = lanes
+            // Record the end offsets first and the confirming nodes last. Otherwise a lane with no recorded end would
+            // have all its events counted as accepted after the deletion.
+            let end_offset_chunks = lanes
                 .chunks(MAX_LANES_PER_COMMAND)
                 .map(|lanes| (Vec::new(), Some(build_cursor(stream, lanes))));
-            for (confirmed_nodes, resolved_before) in parts.chain([(confirmed_nodes, None)]) {
+            for (confirmed_nodes, resolved_before) in end_offset_chunks.chain([(confirmed_nodes, None)]) {
                 let change = catalog::Change::SettleDeletion(SettleDeletion {
                     stream,
                     acked_nodes: confirmed_nodes,
@@ -139,15 +139,15 @@ impl Admin {
                 && (!local_origin_only || shard.origin.region == local_region)
         });
         let extents = self.reads().extents(deletion.stream.id, shards, None).await?;
-        let stray = extents.into_iter().filter_map(|extent| {
-            let first_stray_offset = deletion.first_stray_offset(extent.lane)?.max(extent.start);
-            (first_stray_offset < extent.end).then_some(StrayRange {
+        let ranges_after_deletion = extents.into_iter().filter_map(|extent| {
+            let first_stray_offset = deletion.first_stray_offset(extent.lane)?.max(extent.start_offset);
+            (first_stray_offset < extent.end_offset).then_some(StrayRange {
                 lane: extent.lane,
                 start_offset: first_stray_offset,
-                end_offset: extent.end,
+                end_offset: extent.end_offset,
             })
         });
-        Ok(stray.collect())
+        Ok(ranges_after_deletion.collect())
     }
 
     pub(crate) async fn list_deletions(
@@ -155,7 +155,7 @@ impl Admin {
         request: &v1::ListDeletionsRequest,
     ) -> Result<v1::ListDeletionsResponse, ApiError> {
         let principal = self.gateway().admit_tenant(&request.tenant)?;
-        let invalid_token = |_| {
+        let invalid_token_error = |_| {
             ApiError::new(
                 Reason::InvalidArgument,
                 "invalid page_token: use the token from the previous ListDeletions response",
@@ -163,7 +163,7 @@ impl Admin {
         };
         let previous_page_end = match request.page_token.as_str() {
             "" => StreamId(0),
-            token => StreamId(token.parse().map_err(invalid_token)?),
+            token => StreamId(token.parse().map_err(invalid_token_error)?),
         };
         let page_size =
             if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
@@ -203,8 +203,8 @@ impl Admin {
             return Err(no_pending_deletion(stream));
         }
         let mut lanes = Vec::new();
-        for stray in &request.strays {
-            let lane = stray.lane.as_ref().ok_or_else(|| {
+        for ranges_after_deletion in &request.strays {
+            let lane = ranges_after_deletion.lane.as_ref().ok_or_else(|| {
                 ApiError::new(
                     Reason::InvalidArgument,
                     "an entry in `strays` does not specify a lane; send the entries that ListDeletions returned",
@@ -215,7 +215,7 @@ impl Admin {
                 let message = format!("lane {lane} does not belong to stream {stream}");
                 return Err(ApiError::new(Reason::InvalidArgument, message));
             }
-            lanes.push((lane, Offset(stray.next)));
+            lanes.push((lane, Offset(ranges_after_deletion.next)));
         }
         for lanes in lanes.chunks(MAX_LANES_PER_COMMAND) {
             let resolved_before = Some(build_cursor(stream, lanes));
@@ -225,10 +225,10 @@ impl Admin {
         Ok(v1::SettleDeletionResponse {})
     }
 
-    /// Periodically counts the events that this region accepted for deleted streams, and settles each deletion that has
-    /// none left. Never returns.
+    /// Periodically counts the events that this region accepted for a stream after its deletion. Confirms the deletion
+    /// in the catalog once no such events are left. Never returns.
     pub async fn watch_deletions(self) {
-        let mut first_seen: BTreeMap<StreamId, Instant> = BTreeMap::new();
+        let mut deletion_seen_at: BTreeMap<StreamId, Instant> = BTreeMap::new();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let state = self.catalog().state();
@@ -237,7 +237,7 @@ impl Admin {
                 .map(|deletion| (deletion, self.represented_nodes(&state, deletion)))
                 .filter(|(_, nodes)| !nodes.is_empty())
                 .collect();
-            first_seen.retain(|stream, _| {
+            deletion_seen_at.retain(|stream, _| {
                 pending_deletions.iter().any(|(deletion, _)| deletion.stream.id == *stream)
             });
             if !self.is_ready() {
@@ -246,7 +246,7 @@ impl Admin {
             let (mut stray_event_count, mut is_count_known) = (0, true);
             for (deletion, nodes) in pending_deletions {
                 let stream = deletion.stream.id;
-                if first_seen.entry(stream).or_insert_with(Instant::now).elapsed() < STRAY_CHECK_DELAY {
+                if deletion_seen_at.entry(stream).or_insert_with(Instant::now).elapsed() < STRAY_CHECK_DELAY {
                     is_count_known = false;
                     continue;
                 }
@@ -257,8 +257,12 @@ impl Admin {
                         let _ = self.propose_settlement(catalog::Change::SettleDeletion(settlement)).await;
                     }
                     Ok(strays) => {
-                        stray_event_count +=
-                            strays.iter().map(|stray| stray.end_offset.0 - stray.start_offset.0).sum::<u64>()
+                        stray_event_count += strays
+                            .iter()
+                            .map(|ranges_after_deletion| {
+                                ranges_after_deletion.end_offset.0 - ranges_after_deletion.start_offset.0
+                            })
+                            .sum::<u64>()
                     }
                     Err(error) => {
                         tracing::debug!(%error, %stream, "failed to count the events that were published to a stream after it was deleted");
@@ -274,10 +278,10 @@ impl Admin {
     fn represented_nodes(&self, state: &Catalog, deletion: &StreamDeletion) -> Vec<NodeId> {
         let (local_node, local_region) = (self.local_node().node, self.host().local_origin().region);
         let unconfirmed_nodes = deletion.pending_nodes.iter();
-        let represented = unconfirmed_nodes.filter(|(node, region)| {
+        let represented_entries = unconfirmed_nodes.filter(|(node, region)| {
             **node == local_node || **region == local_region && state.node(**node).is_none()
         });
-        represented.map(|(node, _)| *node).collect()
+        represented_entries.map(|(node, _)| *node).collect()
     }
 }
 
@@ -304,11 +308,11 @@ fn deletion_to_wire(
             .collect(),
         strays: strays
             .iter()
-            .map(|stray| v1::StrayEvents {
-                lane: Some(stray.lane.into()),
-                origin_region: region(stray.lane.origin.region),
-                first: stray.start_offset.0,
-                next: stray.end_offset.0,
+            .map(|ranges_after_deletion| v1::StrayEvents {
+                lane: Some(ranges_after_deletion.lane.into()),
+                origin_region: region(ranges_after_deletion.lane.origin.region),
+                first: ranges_after_deletion.start_offset.0,
+                next: ranges_after_deletion.end_offset.0,
             })
             .collect(),
         recreated_as: state.stream_by_name(row.tenant, &row.name).map_or(0, |row| row.id.0),

@@ -40,8 +40,8 @@ impl RetentionUsage {
 
     /// Estimates the time until `disk` is full. Returns `None` if it does not fill or retention drops events first.
     fn ms_until_full(&self, disk: &NodeUsage) -> Option<u64> {
-        // Also use the stream's growth rate, because a disk with constant usage starts to fill once retention is
-        // extended.
+        // Use the stream's growth rate as well as the disk's own forecast. A disk whose usage is constant today starts
+        // to fill if the stream's retention is extended.
         let full_in_ms =
             [disk.full_in_ms, self.ms_to_grow_by(disk.disk_free_bytes)].into_iter().flatten().min()?;
         let ms_until_age_limit = self.max_age_ms.map(|limit| limit.saturating_sub(self.age_ms));
@@ -72,9 +72,12 @@ pub(super) async fn disk_full_at(
     let shards =
         admin.reads().shards_of_stream(stream).into_iter().filter_map(|shard| placement.shard(shard));
     let (nodes, replicas) = (statuses.len(), shards.map(|row| row.members.len()).max().unwrap_or(1));
-    let per_node = |bytes: u64| bytes / nodes.max(1) as u64 * replicas.min(nodes) as u64;
-    let usage =
-        RetentionUsage { bytes: per_node(usage.bytes), max_bytes: usage.max_bytes.map(per_node), ..usage };
+    let to_bytes_per_node = |bytes: u64| bytes / nodes.max(1) as u64 * replicas.min(nodes) as u64;
+    let usage = RetentionUsage {
+        bytes: to_bytes_per_node(usage.bytes),
+        max_bytes: usage.max_bytes.map(to_bytes_per_node),
+        ..usage
+    };
     let disks = statuses.into_iter().filter_map(|status| status?.usage);
     let full_in_ms = disks.filter_map(|disk| usage.ms_until_full(&disk)).min()?;
     Some(now.0.saturating_add(full_in_ms))

@@ -78,13 +78,14 @@ impl Admin {
                 let retention_cutoff = self.reads().retained_since(stream).unwrap_or_default();
                 for gap in gaps {
                     let Gap { lane, start_offset, end_offset, .. } = gap;
-                    // Do not require the other region to have the start of the gap if retention may have dropped it
-                    // there too.
+                    // If the oldest missing events are past the retention limit, the other region may have dropped
+                    // them too. It then needs to have only the end of the gap.
                     let is_expiring =
                         gap.cause != GapCause::NeverReceived && gap.earliest_received_at() < retention_cutoff;
                     let required_start = if is_expiring { end_offset } else { start_offset };
-                    let covers_gap =
-                        |range: &&RemoteRange| range.start <= required_start && range.end >= end_offset;
+                    let covers_gap = |range: &&RemoteRange| {
+                        range.start_offset <= required_start && range.end_offset >= end_offset
+                    };
                     let covering_ranges = remote_ranges.get(&lane).into_iter().flatten().filter(covers_gap);
                     holders.insert(
                         (lane, start_offset),

@@ -79,10 +79,11 @@ impl TimeSearch {
 
 /// Estimates a lane's start offset under a size limit, using its mean event size.
 fn start_for_size_limit(extent: &Extent, max_bytes: Option<u64>) -> Offset {
-    let excess_bytes = max_bytes.map_or(0, |max_bytes| extent.bytes.saturating_sub(max_bytes));
-    let events = extent.end.0 - extent.start.0;
-    let dropped_events = u128::from(events) * u128::from(excess_bytes) / u128::from(extent.bytes.max(1));
-    Offset(extent.start.0 + u64::try_from(dropped_events).unwrap_or(events))
+    let excess_bytes = max_bytes.map_or(0, |max_bytes| extent.retained_bytes.saturating_sub(max_bytes));
+    let events = extent.end_offset.0 - extent.start_offset.0;
+    let dropped_events =
+        u128::from(events) * u128::from(excess_bytes) / u128::from(extent.retained_bytes.max(1));
+    Offset(extent.start_offset.0 + u64::try_from(dropped_events).unwrap_or(events))
 }
 
 impl Admin {
@@ -93,15 +94,15 @@ impl Admin {
         let read_remote = |node, _| async move {
             Ok((self.reads().peers().read_lane(node, lane, offset, 1).await?, BTreeSet::new()))
         };
-        let read = self.reads().gather_all([shard], read_local, read_remote).await?.pop();
-        Ok(read.and_then(|(batches, _)| {
+        let lane_read = self.reads().gather_all([shard], read_local, read_remote).await?.pop();
+        Ok(lane_read.and_then(|(batches, _)| {
             batches.iter().find(|batch| batch.event_count > 0).map(BatchPosition::from_batch)
         }))
     }
 
     /// Returns the lane's first offset received at or after `time`.
     async fn first_offset_since(&self, extent: Extent, time: Timestamp) -> Result<Offset, ApiError> {
-        let mut search = TimeSearch { low: extent.start, high: extent.end };
+        let mut search = TimeSearch { low: extent.start_offset, high: extent.end_offset };
         while let Some(offset) = search.next_probe() {
             search.narrow(offset, self.batch_at(extent.lane, offset).await?, time);
         }
@@ -110,11 +111,13 @@ impl Admin {
 
     /// Returns the lane's start offset once all whole batches below `drop_before` are dropped.
     async fn start_after_drop(&self, extent: Extent, drop_before: Offset) -> Result<Offset, ApiError> {
-        if drop_before <= extent.start || drop_before >= extent.end {
-            return Ok(drop_before.clamp(extent.start, extent.end));
+        if drop_before <= extent.start_offset || drop_before >= extent.end_offset {
+            return Ok(drop_before.clamp(extent.start_offset, extent.end_offset));
         }
         let position = self.batch_at(extent.lane, drop_before).await?;
-        Ok(position.map_or(drop_before, |position| position.base_offset.min(drop_before)).max(extent.start))
+        Ok(position
+            .map_or(drop_before, |position| position.base_offset.min(drop_before))
+            .max(extent.start_offset))
     }
 
     /// Implements `TrimStream`, which makes every region drop the events before a cursor.
@@ -148,8 +151,8 @@ impl Admin {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
             let ends = latest_cursor(self.gateway(), row).await?;
-            let end = |lane: Lane| ends.next(lane.origin, lane.partition);
-            let Some((lane, next)) = cursor.lanes().find(|(lane, next)| *next > end(*lane)) else {
+            let end_offset_of = |lane: Lane| ends.next(lane.origin, lane.partition);
+            let Some((lane, next)) = cursor.lanes().find(|(lane, next)| *next > end_offset_of(*lane)) else {
                 return Ok(());
             };
             if Instant::now() >= deadline {
@@ -157,7 +160,7 @@ impl Admin {
                     "cannot trim beyond the end of lane {lane}: the cursor is at offset {next}, but in \
                      region {} the lane ends at offset {}",
                     self.local_node().region,
-                    end(lane)
+                    end_offset_of(lane)
                 );
                 return Err(ApiError::new(Reason::InvalidArgument, message));
             }
@@ -177,20 +180,21 @@ impl Admin {
         let (retention_ms, bytes) =
             (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes_per_lane);
         let mut bounds = RetentionBounds::new(retention_ms, bytes, policy.trim_cursor, now);
-        // Only retention limits wait for other regions to mirror events. An explicit trim does not.
-        let is_held = self.host().reader().retention_holds().max_bytes() > 0
+        // Deletion by age or size limit waits until other regions have mirrored the events. An explicit trim does not
+        // wait.
+        let waits_for_mirroring = self.host().reader().retention_holds().max_bytes() > 0
             && matches!(request.what_if, None | Some(WhatIf::Settings(_)));
-        let mut limits = Some((retention_ms, bytes));
+        let mut age_and_size_limits = Some((retention_ms, bytes));
         match request.what_if {
             None => {}
             Some(WhatIf::Settings(settings)) => {
                 let (retention_ms, bytes) =
                     parse_settings(Some(settings), &state)?.retention_in(&self.local_node().region);
                 bounds = RetentionBounds::new(retention_ms, bytes, bounds.trim_before, now);
-                limits = Some((retention_ms, bytes));
+                age_and_size_limits = Some((retention_ms, bytes));
             }
             Some(WhatIf::TrimmedBefore(bytes)) => {
-                limits = None;
+                age_and_size_limits = None;
                 bounds = RetentionBounds {
                     trim_before: Some(parse_cursor(&row, &bytes)?),
                     ..RetentionBounds::default()
@@ -202,7 +206,7 @@ impl Admin {
                 return Err(ApiError::new(Reason::InvalidArgument, message));
             }
             Some(WhatIf::ReceivedBeforeMs(time)) => {
-                limits = None;
+                age_and_size_limits = None;
                 bounds =
                     RetentionBounds { expire_before: Some(Timestamp(time)), ..RetentionBounds::default() };
             }
@@ -212,19 +216,23 @@ impl Admin {
         let lane_retention: Vec<LaneRetention> =
             lane_retention.buffered(MAX_CONCURRENT_LANES).try_collect().await?;
         let lagging = self.lagging_regions(&lane_retention, now).await?;
-        let disk_full_at_ms = match limits {
+        let disk_full_at_ms = match age_and_size_limits {
             Some((max_age_ms, max_lane_bytes)) => {
                 let oldest_received_at = lane_retention
                     .iter()
                     .filter_map(|lane_retention| lane_retention.oldest_received_at)
                     .min();
                 let usage = disk_forecast::RetentionUsage {
-                    bytes: lane_retention.iter().map(|lane_retention| lane_retention.extent.bytes).sum(),
+                    bytes: lane_retention
+                        .iter()
+                        .map(|lane_retention| lane_retention.extent.retained_bytes)
+                        .sum(),
                     age_ms: oldest_received_at
                         .map_or(0, |oldest_received_at| now.0.saturating_sub(oldest_received_at.0)),
                     max_age_ms,
-                    max_bytes: max_lane_bytes
-                        .map(|limits| limits.saturating_mul(lane_retention.len() as u64)),
+                    max_bytes: max_lane_bytes.map(|age_and_size_limits| {
+                        age_and_size_limits.saturating_mul(lane_retention.len() as u64)
+                    }),
                 };
                 disk_full_at(self, usage, &row, now).await
             }
@@ -242,12 +250,12 @@ impl Admin {
                 v1::KeptLane {
                     lane: Some(extent.lane.into()),
                     origin_region: origin_region.map(|row| row.name.to_string()).unwrap_or_default(),
-                    first: extent.start.0,
-                    next: extent.end.0,
-                    bytes: extent.bytes,
+                    first: extent.start_offset.0,
+                    next: extent.end_offset.0,
+                    bytes: extent.retained_bytes,
                     oldest_ms: oldest_received_at.map(|time| time.0),
                     kept_from: new_start.0,
-                    is_held: is_held && !unread_by.is_empty(),
+                    is_held: waits_for_mirroring && !unread_by.is_empty(),
                     unread_by,
                 }
             },
@@ -270,8 +278,11 @@ impl Admin {
         now: Timestamp,
     ) -> Result<LaneRetention, ApiError> {
         let lane = extent.lane;
-        let first_batch =
-            if extent.start < extent.end { self.batch_at(lane, extent.start).await? } else { None };
+        let first_batch = if extent.start_offset < extent.end_offset {
+            self.batch_at(lane, extent.start_offset).await?
+        } else {
+            None
+        };
         let trim_offset = bounds
             .trim_before
             .as_ref()
@@ -284,7 +295,7 @@ impl Admin {
         {
             new_start = new_start.max(self.first_offset_since(extent, expire_before).await?);
         }
-        let newest_dropped_at = match new_start > extent.start {
+        let newest_dropped_at = match new_start > extent.start_offset {
             true => {
                 let last_dropped_batch = self.batch_at(lane, Offset(new_start.0 - 1)).await?;
                 Some(last_dropped_batch.map_or(now, |last_dropped_batch| last_dropped_batch.received_at))
@@ -299,8 +310,8 @@ impl Admin {
         })
     }
 
-    /// For each locally written shard that is about to drop events, returns the regions that still lag behind, each
-    /// with the time of its oldest missing event.
+    /// Returns the regions that lag behind each shard of this region that is about to drop events. Each region is
+    /// paired with the time of the oldest event that it has not mirrored.
     async fn lagging_regions(
         &self,
         lane_retention: &[LaneRetention],
@@ -308,7 +319,7 @@ impl Admin {
     ) -> Result<BTreeMap<ShardId, Vec<(String, Timestamp)>>, ApiError> {
         let local_origin = self.host().local_origin();
         let dropping_lanes = lane_retention.iter().filter(|lane_retention| {
-            lane_retention.new_start > lane_retention.extent.start
+            lane_retention.new_start > lane_retention.extent.start_offset
                 && lane_retention.extent.lane.origin == local_origin
         });
         let shards: BTreeSet<ShardId> = dropping_lanes
@@ -384,13 +395,13 @@ mod tests {
 
     use super::*;
 
-    fn extent(start: u64, end: u64, bytes: u64) -> Extent {
+    fn extent(start: u64, end: u64, retained_bytes: u64) -> Extent {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         Extent {
             lane,
-            start: Offset(start),
-            end: Offset(end),
-            bytes,
+            start_offset: Offset(start),
+            end_offset: Offset(end),
+            retained_bytes,
             offset_at_time: Offset(end),
             last_stable_offset: Offset(end),
         }
@@ -398,13 +409,13 @@ mod tests {
 
     /// Builds consecutive batches, starting at offset 10, from `(event count, receive time)` pairs.
     fn batches(sizes: &[(u64, u64)]) -> Vec<BatchPosition> {
-        let mut next = 10;
+        let mut next_batch_offset = 10;
         let position = sizes.iter().map(|(events, received)| {
-            let base = next;
-            next += events;
+            let batch_base_offset = next_batch_offset;
+            next_batch_offset += events;
             BatchPosition {
-                base_offset: Offset(base),
-                next_offset: Offset(next),
+                base_offset: Offset(batch_base_offset),
+                next_offset: Offset(next_batch_offset),
                 received_at: Timestamp(*received),
             }
         });
@@ -417,22 +428,22 @@ mod tests {
         let end = batches.last().unwrap().next_offset;
         for time in 0..15 {
             for start in [10, 12, 18, 119] {
-                let remaining = || batches.iter().filter(|batch| batch.next_offset > Offset(start));
-                let expected = remaining()
+                let remaining_batches = || batches.iter().filter(|batch| batch.next_offset > Offset(start));
+                let expected = remaining_batches()
                     .find(|batch| batch.received_at.0 >= time)
                     .map_or(end, |batch| batch.base_offset);
                 let mut search = TimeSearch { low: Offset(start), high: end };
-                let mut probes = 0;
+                let mut probe_count = 0;
                 while let Some(offset) = search.next_probe() {
                     search.narrow(
                         offset,
-                        remaining().find(|batch| batch.next_offset > offset).copied(),
+                        remaining_batches().find(|batch| batch.next_offset > offset).copied(),
                         Timestamp(time),
                     );
-                    probes += 1;
+                    probe_count += 1;
                 }
                 assert_eq!(search.low, expected.max(Offset(start)), "{time} from {start}");
-                assert!(probes <= 8, "{probes} looks among 140 offsets");
+                assert!(probe_count <= 8, "{probe_count} looks among 140 offsets");
             }
         }
     }

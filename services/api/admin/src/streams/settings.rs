@@ -86,9 +86,9 @@ fn store_as_labels(settings: &mut v1::StreamSettings) -> Result<(), ApiError> {
         Ok(v1::CleanupPolicy::Compact) => (true, false),
         Ok(v1::CleanupPolicy::CompactDelete) => (true, true),
         Err(_) => {
-            let value = settings.cleanup_policy;
+            let unknown_policy = settings.cleanup_policy;
             return Err(invalid_argument(format!(
-                "invalid value {value} for cleanup_policy: expected DELETE, COMPACT or COMPACT_DELETE"
+                "invalid value {unknown_policy} for cleanup_policy: expected DELETE, COMPACT or COMPACT_DELETE"
             )));
         }
     };
@@ -124,7 +124,9 @@ mod tests {
     #[test]
     fn rejects_invalid_retention_with_advice() {
         let eu = RegionName::new("eu").unwrap();
-        let check = |retention_ms: Option<u64>, bytes: Option<u64>, regions: &[(&str, Option<u64>)]| {
+        let validate_retention = |retention_ms: Option<u64>,
+                                  bytes: Option<u64>,
+                                  regions: &[(&str, Option<u64>)]| {
             let retention = |(name, retention_ms): &(&str, Option<u64>)| {
                 let retention = v1::RegionRetention { retention_ms: *retention_ms, retention_bytes: None };
                 ((*name).to_owned(), retention)
@@ -146,11 +148,13 @@ mod tests {
             (None, None, &[("eu", None)], "omit the region"),
             (None, None, &[("eu", Some(7))], "at least 60000"),
         ] {
-            let message = check(retention_ms, bytes, regions).unwrap_err();
+            let message = validate_retention(retention_ms, bytes, regions).unwrap_err();
             assert!(message.contains(advice), "{message}");
         }
-        assert!(check(Some(60_000), Some(1), &[("eu", Some(u64::MAX))]).unwrap().has_retention());
-        assert!(!check(None, None, &[]).unwrap().has_retention());
+        assert!(
+            validate_retention(Some(60_000), Some(1), &[("eu", Some(u64::MAX))]).unwrap().has_retention()
+        );
+        assert!(!validate_retention(None, None, &[]).unwrap().has_retention());
         let with_min_regions =
             |min_regions| v1::StreamSettings { partitions: 1, min_regions, ..Default::default() };
         assert_eq!(validate_settings(Some(with_min_regions(1)), &[&eu]).unwrap().min_regions, 1);

@@ -170,8 +170,9 @@ fn first_page(streams: impl Iterator<Item = v1::Stream>, page_size: usize) -> v1
     let (mut page, mut budget) = (v1::ListStreamsResponse::default(), PageBudget::new(page_size));
     for stream in streams {
         if !budget.try_reserve(&stream) {
-            let last = page.streams.last().and_then(|last| last.name.as_ref());
-            page.next_page_token = last.map(|name| name.stream.clone()).unwrap_or_default();
+            let last_stream_name =
+                page.streams.last().and_then(|last_stream_name| last_stream_name.name.as_ref());
+            page.next_page_token = last_stream_name.map(|name| name.stream.clone()).unwrap_or_default();
             break;
         }
         page.streams.push(stream);

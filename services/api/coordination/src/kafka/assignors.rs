@@ -87,18 +87,19 @@ fn assign_by_range(
 ) -> Vec<BTreeSet<TopicPartition>> {
     let mut assignments = vec![BTreeSet::new(); members];
     for (&id, topic) in topics {
-        let count = topic.subscriber_indices.len();
+        let subscriber_count = topic.subscriber_indices.len();
         for partition in 0..topic.partitions {
             // The first members get one extra partition if the count does not divide evenly.
             let (per_member, extra_partitions) =
-                (topic.partitions as usize / count, topic.partitions as usize % count);
-            let index = partition as usize;
-            let position = if index < extra_partitions * (per_member + 1) {
-                index / (per_member + 1)
+                (topic.partitions as usize / subscriber_count, topic.partitions as usize % subscriber_count);
+            let partition_index = partition as usize;
+            let subscriber_position = if partition_index < extra_partitions * (per_member + 1) {
+                partition_index / (per_member + 1)
             } else {
-                extra_partitions + (index - extra_partitions * (per_member + 1)) / per_member
+                extra_partitions + (partition_index - extra_partitions * (per_member + 1)) / per_member
             };
-            assignments[topic.subscriber_indices[position]].insert(TopicPartition { topic: id, partition });
+            assignments[topic.subscriber_indices[subscriber_position]]
+                .insert(TopicPartition { topic: id, partition });
         }
     }
     assignments
@@ -214,12 +215,12 @@ mod tests {
             let subscriptions = subscriptions.into_iter().map(|subscriptions| topics(&Vec::from_iter(subscriptions)));
             let members: Vec<Topics> = subscriptions.collect();
             let assignments = assign(assignor, &members, &empty_assignments(members.len()));
-            let mut all = BTreeMap::new();
+            let mut partitions_by_topic = BTreeMap::new();
             for (id, partitions) in members.iter().flatten() {
-                all.entry(*id).and_modify(|max: &mut i32| *max = (*max).max(*partitions)).or_insert(*partitions);
+                partitions_by_topic.entry(*id).and_modify(|max: &mut i32| *max = (*max).max(*partitions)).or_insert(*partitions);
             }
             let count: usize = assignments.iter().map(BTreeSet::len).sum();
-            prop_assert_eq!(count, all.values().sum::<i32>() as usize);
+            prop_assert_eq!(count, partitions_by_topic.values().sum::<i32>() as usize);
             prop_assert_eq!(count, assignments.iter().flatten().collect::<BTreeSet<_>>().len());
             for (member, assignment) in members.iter().zip(&assignments) {
                 prop_assert!(assignment.iter().all(|assigned| member.contains_key(&assigned.topic)));
@@ -227,16 +228,16 @@ mod tests {
         }
 
         #[test]
-        fn uniform_is_balanced_and_sticky(before in 1_usize..6, after in 1_usize..8, partitions in 1_i32..30) {
+        fn uniform_is_balanced_and_sticky(old_member_count in 1_usize..6, new_member_count in 1_usize..8, partitions in 1_i32..30) {
             let subscriptions = topics(&[(1, partitions), (2, 3)]);
-            let old = assign(Assignor::Uniform, &vec![subscriptions.clone(); before], &empty_assignments(before));
-            let mut previous = old.clone();
-            previous.resize(after, BTreeSet::new());
-            let new = assign(Assignor::Uniform, &vec![subscriptions; after], &previous);
-            let sizes: Vec<usize> = new.iter().map(BTreeSet::len).collect();
-            prop_assert!(sizes.iter().max().unwrap() - sizes.iter().min().unwrap() <= 1, "{:?}", sizes);
-            for (previous, current) in previous.iter().zip(&new) {
-                prop_assert_eq!(previous.intersection(current).count(), previous.len().min(current.len()), "it gives up no more than it must");
+            let old_assignments = assign(Assignor::Uniform, &vec![subscriptions.clone(); old_member_count], &empty_assignments(old_member_count));
+            let mut previous_assignments = old_assignments.clone();
+            previous_assignments.resize(new_member_count, BTreeSet::new());
+            let new_assignments = assign(Assignor::Uniform, &vec![subscriptions; new_member_count], &previous_assignments);
+            let partition_counts: Vec<usize> = new_assignments.iter().map(BTreeSet::len).collect();
+            prop_assert!(partition_counts.iter().max().unwrap() - partition_counts.iter().min().unwrap() <= 1, "{:?}", partition_counts);
+            for (previous_assignments, current) in previous_assignments.iter().zip(&new_assignments) {
+                prop_assert_eq!(previous_assignments.intersection(current).count(), previous_assignments.len().min(current.len()), "it gives up no more than it must");
             }
         }
     }

@@ -252,7 +252,7 @@ impl<W> ClassicGroup<W> {
 
     /// Returns when [`ClassicGroup::tick`] must next be called.
     pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        let sessions = self.members.values().filter_map(Member::session_deadline);
+        let session_deadlines = self.members.values().filter_map(Member::session_deadline);
         let pending = self
             .pending_members
             .values()
@@ -262,7 +262,7 @@ impl<W> ClassicGroup<W> {
             Phase::Joining { since, not_before } => Some([not_before, since + self.rebalance_timeout()]),
             Phase::Syncing { since } | Phase::Stable { since } => Some([since + self.rebalance_timeout(); 2]),
         };
-        let deadlines = sessions.chain(pending).chain(phase.into_iter().flatten());
+        let deadlines = session_deadlines.chain(pending).chain(phase.into_iter().flatten());
         deadlines.filter(|at| *at > now).min()
     }
 
@@ -481,13 +481,13 @@ impl<W> ClassicGroup<W> {
         [protocol_type, protocol]: &[Option<Arc<str>>; 2],
     ) -> Result<(), ResponseError> {
         self.member(identity)?;
-        let differs = |claimed: &Option<Arc<str>>, actual: &Arc<str>| {
+        let is_mismatch = |claimed: &Option<Arc<str>>, actual: &Arc<str>| {
             claimed.as_ref().is_some_and(|claimed| claimed != actual)
         };
         if generation != self.generation {
             return Err(ResponseError::IllegalGeneration);
         }
-        if differs(protocol_type, &self.protocol_type) || differs(protocol, &self.protocol) {
+        if is_mismatch(protocol_type, &self.protocol_type) || is_mismatch(protocol, &self.protocol) {
             return Err(ResponseError::InconsistentGroupProtocol);
         }
         if matches!(self.phase, Phase::Joining { .. }) {
@@ -626,7 +626,7 @@ impl<W> ClassicGroup<W> {
 
     /// Builds the join result for member `id`.
     fn join_result(&self, id: &Arc<str>) -> JoinResult {
-        let describe = |(id, member): (&Arc<str>, &Member<W>)| {
+        let to_ids_and_metadata = |(id, member): (&Arc<str>, &Member<W>)| {
             let identity = MemberIds { member: id.clone(), instance: member.instance.clone() };
             (identity, member.metadata(&self.protocol))
         };
@@ -638,7 +638,11 @@ impl<W> ClassicGroup<W> {
             leader: self.leader.clone(),
             member: id.clone(),
             skip_assignment: false,
-            members: if is_leader { self.members.iter().map(describe).collect() } else { Vec::new() },
+            members: if is_leader {
+                self.members.iter().map(to_ids_and_metadata).collect()
+            } else {
+                Vec::new()
+            },
         }
     }
 
@@ -705,7 +709,7 @@ impl<W> ClassicGroup<W> {
             StoredPhase::Syncing => Phase::Syncing { since: now },
             StoredPhase::Stable => Phase::Stable { since: now },
         };
-        // Bytes are copied, so that a member does not keep the whole row in memory.
+        // Copy the metadata, so that a member does not keep the group's whole stored record in memory.
         let protocol = |protocol: v1::StoredClassicProtocol| Protocol {
             name: protocol.name.into(),
             metadata: Bytes::copy_from_slice(&protocol.metadata),

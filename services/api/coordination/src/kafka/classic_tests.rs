@@ -13,14 +13,14 @@ fn identity(member: &str, instance: Option<&str>) -> MemberIds {
 
 /// Builds a join request in which each protocol's metadata is its name.
 fn join_request(member_identity: MemberIds, new_id: &str, protocols: &[&str]) -> JoinRequest {
-    let protocol =
+    let build_protocol =
         |name: &&str| Protocol { name: (*name).into(), metadata: Bytes::copy_from_slice(name.as_bytes()) };
     let profile = MemberProfile {
         client_id: "test".into(),
         host: "here".into(),
         session_timeout: SESSION_TIMEOUT,
         rebalance_timeout: REBALANCE_TIMEOUT,
-        protocols: protocols.iter().map(protocol).collect(),
+        protocols: protocols.iter().map(build_protocol).collect(),
     };
     JoinRequest {
         identity: member_identity,
@@ -169,12 +169,13 @@ fn rebalance_continues_after_failover() {
 #[test]
 fn static_member_keeps_its_generation_after_failover() {
     let mut fixture = Fixture::new();
-    let start = |id| GroupRequest::JoinRequest(join_request(identity("", Some("pod")), id, &["range"]));
-    fixture.send("a", start("a"));
+    let static_join_request =
+        |id| GroupRequest::JoinRequest(join_request(identity("", Some("pod")), id, &["range"]));
+    fixture.send("a", static_join_request("a"));
     fixture.advance(INITIAL_REBALANCE_DELAY);
     fixture.sync("a", 1, &["a"]);
     fixture.fail_over();
-    let joined = fixture.send("b", start("b"));
+    let joined = fixture.send("b", static_join_request("b"));
     assert!(matches!(
         joined,
         Some(GroupResponse::JoinResult(JoinResult { generation: 1, skip_assignment: true, .. }))
@@ -389,8 +390,11 @@ fn selects_most_preferred_common_protocol() {
         rejected(ResponseError::InconsistentGroupProtocol)
     );
     fixture.advance(INITIAL_REBALANCE_DELAY);
-    let a = fixture.take_join_response("a");
-    assert_eq!((&*a.protocol, a.members[2].1.clone()), ("range", Bytes::from_static(b"range")));
+    let join_result_a = fixture.take_join_response("a");
+    assert_eq!(
+        (&*join_result_a.protocol, join_result_a.members[2].1.clone()),
+        ("range", Bytes::from_static(b"range"))
+    );
 }
 
 /// A simulated client that follows the protocol.
@@ -458,10 +462,10 @@ impl GroupSimulation {
                         })
                     }
                     (Some(generation), None) => {
-                        let count = client.members.len().max(1);
+                        let member_count = client.members.len().max(1);
                         let assignment_for = |part: usize| {
                             (0..6)
-                                .filter(|partition| usize::from(*partition) % count == part)
+                                .filter(|partition| usize::from(*partition) % member_count == part)
                                 .collect::<Vec<u8>>()
                         };
                         let member_assignments =
@@ -534,16 +538,18 @@ impl GroupSimulation {
                 GroupResponse::Synced { assignment, .. } => {
                     client.assignment = Some(assignment.clone());
                     let generation = client.generation.unwrap();
-                    let previous = self.assignments.insert((generation, index), assignment.clone());
+                    let previous_assignment =
+                        self.assignments.insert((generation, index), assignment.clone());
                     assert!(
-                        previous.is_none_or(|previous| previous == assignment),
+                        previous_assignment
+                            .is_none_or(|previous_assignment| previous_assignment == assignment),
                         "a second share in generation {generation}"
                     );
-                    let others = self
+                    let other_assignments = self
                         .assignments
                         .range((generation, 0)..(generation + 1, 0))
                         .filter(|(key, _)| key.1 != index);
-                    for (other, other_assignment) in others {
+                    for (other, other_assignment) in other_assignments {
                         assert!(
                             !assignment.iter().any(|part| other_assignment.contains(part)),
                             "{index} has a part of {other:?}"

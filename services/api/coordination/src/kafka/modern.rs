@@ -22,15 +22,16 @@ use crate::queue_settings::millis;
 
 /// A member is removed after this long without a heartbeat.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
-/// Heartbeat interval, as in Kafka. librdkafka also uses it as the heartbeat's timeout, and then closes the connection. If that cancels an
-/// OffsetFetch during a revocation, the client hangs until its rebalance timeout.
+/// Heartbeat interval, as in Kafka. librdkafka also uses this value as the heartbeat's timeout, and closes the
+/// connection when it expires. If closing cancels an `OffsetFetch` during a revocation, the client hangs until its
+/// rebalance timeout.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Heartbeat interval of a member that waits for its first partition, and so has no other request in flight.
 const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The epoch that a static member sends to leave temporarily.
 pub const STATIC_LEAVE_EPOCH: i32 = -2;
-/// Highest epoch; the next one is 1. librdkafka reads a member id up to the next zero byte, so the epoch's first byte
-/// must be zero.
+/// Highest epoch, after which the epoch wraps to 1. The epoch's first byte on the wire must be zero, because librdkafka
+/// reads the member id up to the next zero byte.
 const MAX_EPOCH: i32 = 0xff_ffff;
 
 /// A member's subscription pattern and the topics that it matched.
@@ -129,9 +130,9 @@ impl Member {
 
     /// Whether the member owned the partition in `epoch` and still does.
     fn has_owned_since(&self, partition: &TopicPartition, epoch: i32) -> bool {
-        let since =
+        let assigned_epoch =
             self.assigned_partitions.get(partition).or_else(|| self.revoking_partitions.get(partition));
-        since.is_some_and(|since| *since <= epoch)
+        assigned_epoch.is_some_and(|assigned_epoch| *assigned_epoch <= epoch)
     }
 
     /// Returns the session deadline or the revocation deadline, whichever is earlier.
@@ -143,7 +144,7 @@ impl Member {
 
     /// The member's state without its timers. A heartbeat that leaves this unchanged needs no write.
     pub fn to_stored(&self) -> v1::StoredModernMember {
-        let strings = |topic_name_bytes: &[Arc<str>]| -> Vec<String> {
+        let to_strings = |topic_name_bytes: &[Arc<str>]| -> Vec<String> {
             topic_name_bytes.iter().map(ToString::to_string).collect()
         };
         v1::StoredModernMember {
@@ -155,12 +156,12 @@ impl Member {
             previous_epoch: self.previous_epoch,
             rebalance_timeout_ms: millis(self.rebalance_timeout),
             assignor: self.assignor.map_or("", Assignor::name).to_owned(),
-            topic_names: strings(&self.topic_names),
+            topic_names: to_strings(&self.topic_names),
             pattern: self.pattern_match.as_ref().map(|matched| matched.pattern.to_string()),
             matched_names: self
                 .pattern_match
                 .as_ref()
-                .map(|matched| strings(&matched.topic_names))
+                .map(|matched| to_strings(&matched.topic_names))
                 .unwrap_or_default(),
             partition_counts: self
                 .partition_counts
@@ -208,16 +209,14 @@ impl Member {
 fn encode_partitions<'a>(
     partitions: impl Iterator<Item = (&'a TopicPartition, &'a i32)>,
 ) -> Vec<v1::StoredKafkaPartitions> {
-    let mut lists: BTreeMap<(Uuid, i32), Vec<i32>> = BTreeMap::new();
+    let mut partition_lists: BTreeMap<(Uuid, i32), Vec<i32>> = BTreeMap::new();
     for (partition, epoch) in partitions {
-        lists.entry((partition.topic, *epoch)).or_default().push(partition.partition);
+        partition_lists.entry((partition.topic, *epoch)).or_default().push(partition.partition);
     }
-    let lists = lists.into_iter().map(|((topic, epoch), partitions)| v1::StoredKafkaPartitions {
-        topic_id: topic.as_bytes().to_vec().into(),
-        epoch,
-        partitions,
+    let partition_lists = partition_lists.into_iter().map(|((topic, epoch), partitions)| {
+        v1::StoredKafkaPartitions { topic_id: topic.as_bytes().to_vec().into(), epoch, partitions }
     });
-    lists.collect()
+    partition_lists.collect()
 }
 
 /// Each partition with the epoch of its assignment.
@@ -465,8 +464,9 @@ impl ConsumerGroup {
             {
                 return Err(ResponseError::UnreleasedInstanceId);
             }
-            let previous = self.members.remove(&static_member_id);
-            self.members.extend(previous.map(|previous| (heartbeat.member.clone(), previous)));
+            let previous_member = self.members.remove(&static_member_id);
+            self.members
+                .extend(previous_member.map(|previous_member| (heartbeat.member.clone(), previous_member)));
         } else if !self.members.contains_key(&heartbeat.member) {
             if self.members.len() >= MAX_MEMBERS {
                 return Err(ResponseError::GroupMaxSizeReached);
@@ -581,18 +581,18 @@ impl ConsumerGroup {
             // Advance the member's epoch, so that its late commits for the released partitions are rejected.
             (member.epoch, member.revoking_since) = (next_epoch(old_epoch), None);
         }
-        let target = &member.target_assignment;
-        let revoked: Vec<_> = member
+        let target_partitions = &member.target_assignment;
+        let revoked_partitions: Vec<_> = member
             .assigned_partitions
-            .extract_if(.., |topic_partition, _| !target.contains(topic_partition))
+            .extract_if(.., |topic_partition, _| !target_partitions.contains(topic_partition))
             .collect();
-        let restored: Vec<_> = member
+        let unrevoked_partitions: Vec<_> = member
             .revoking_partitions
-            .extract_if(.., |topic_partition, _| target.contains(topic_partition))
+            .extract_if(.., |topic_partition, _| target_partitions.contains(topic_partition))
             .collect();
-        let mut assignment_changed = !revoked.is_empty() || !restored.is_empty();
-        member.revoking_partitions.extend(revoked);
-        member.assigned_partitions.extend(restored);
+        let mut assignment_changed = !revoked_partitions.is_empty() || !unrevoked_partitions.is_empty();
+        member.revoking_partitions.extend(revoked_partitions);
+        member.assigned_partitions.extend(unrevoked_partitions);
         if member.revoking_partitions.is_empty() {
             (member.epoch, member.revoking_since) = (self.epoch, None);
             for partition in free_partitions {

@@ -40,23 +40,27 @@ const ONE_TOPIC: &[(u128, i32)] = &[(1, 4)];
 #[test]
 fn new_member_gets_partitions_only_after_release() {
     let (mut group, now) = (ConsumerGroup::new(0), Instant::now());
-    let a = group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC), now).unwrap();
+    let response_a = group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC), now).unwrap();
     assert_eq!(
-        (a.epoch, partition_numbers(&a.assignment), a.heartbeat_interval),
+        (response_a.epoch, partition_numbers(&response_a.assignment), response_a.heartbeat_interval),
         (1, vec![0, 1, 2, 3], HEARTBEAT_INTERVAL)
     );
-    let b = group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC), now).unwrap();
+    let response_b = group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC), now).unwrap();
     assert_eq!(
-        (b.epoch, partition_numbers(&b.assignment), b.heartbeat_interval),
+        (response_b.epoch, partition_numbers(&response_b.assignment), response_b.heartbeat_interval),
         (2, vec![], FAST_HEARTBEAT_INTERVAL)
     );
-    let a = group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now).unwrap();
-    assert_eq!((a.epoch, a.assignment.as_ref().map(BTreeSet::len)), (1, Some(2)), "it is to give up two");
+    let response_a = group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now).unwrap();
+    assert_eq!(
+        (response_a.epoch, response_a.assignment.as_ref().map(BTreeSet::len)),
+        (1, Some(2)),
+        "it is to give up two"
+    );
     let (retained, released): (Vec<i32>, Vec<i32>) =
-        (0..4).partition(|partition| partition_numbers(&a.assignment).contains(partition));
-    let unreleased =
+        (0..4).partition(|partition| partition_numbers(&response_a.assignment).contains(partition));
+    let still_owning_heartbeat =
         Heartbeat { owned_partitions: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, ONE_TOPIC) };
-    assert_eq!(group.handle_heartbeat(unreleased, now).unwrap().epoch, 1);
+    assert_eq!(group.handle_heartbeat(still_owning_heartbeat, now).unwrap().epoch, 1);
     assert_eq!(
         partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment),
         Vec::<i32>::new()
@@ -338,7 +342,7 @@ impl GroupSimulation {
             owned_partitions: (is_full || client.ownership_changed).then(|| client.owned_partitions.clone()),
             ..heartbeat(&client.id, client.epoch, subscribed)
         };
-        let disclaimed: Vec<_> = request
+        let unowned_partitions: Vec<_> = request
             .owned_partitions
             .iter()
             .flat_map(|owned| client.assigned_partitions.difference(owned))
@@ -347,13 +351,13 @@ impl GroupSimulation {
         let response = self.group.handle_heartbeat(request, self.now);
         client.needs_full_heartbeat = is_lost;
         match response {
-            _ if is_lost => client.reported_unowned.extend(disclaimed),
+            _ if is_lost => client.reported_unowned.extend(unowned_partitions),
             Ok(response) => {
                 (client.epoch, client.ownership_changed) = (response.epoch, false);
                 client.assigned_partitions =
                     response.assignment.unwrap_or_else(|| std::mem::take(&mut client.assigned_partitions));
                 client.reported_unowned.clear();
-                client.acquired_late.retain(|late| !client.assigned_partitions.contains(late));
+                client.acquired_late.retain(|late_client| !client.assigned_partitions.contains(late_client));
             }
             Err(ResponseError::UnreleasedInstanceId) => {}
             Err(ResponseError::FencedMemberEpoch) => {
@@ -365,16 +369,19 @@ impl GroupSimulation {
 
     fn apply_assignment(&mut self, index: usize) {
         let client = &mut self.clients[index];
-        let previous = client.owned_partitions.clone();
+        let previously_owned = client.owned_partitions.clone();
         client.owned_partitions.retain(|partition| client.assigned_partitions.contains(partition));
-        if client.owned_partitions.len() == previous.len() {
+        if client.owned_partitions.len() == previously_owned.len() {
             client.owned_partitions.extend(&client.assigned_partitions);
         }
-        client.ownership_changed |= client.owned_partitions != previous;
+        client.ownership_changed |= client.owned_partitions != previously_owned;
         client.acquired_late.extend(
-            client.owned_partitions.difference(&previous).filter(|new| client.reported_unowned.contains(new)),
+            client
+                .owned_partitions
+                .difference(&previously_owned)
+                .filter(|new| client.reported_unowned.contains(new)),
         );
-        client.acquired_late.retain(|late| client.owned_partitions.contains(late));
+        client.acquired_late.retain(|late_client| client.owned_partitions.contains(late_client));
         self.ownership_history.extend(
             client.owned_partitions.iter().map(|partition| (client.id.clone(), client.epoch, *partition)),
         );
@@ -429,10 +436,10 @@ impl GroupSimulation {
     }
 
     fn is_converged(&self) -> bool {
-        let owned: usize = self.clients.iter().map(|client| client.owned_partitions.len()).sum();
+        let owned_count: usize = self.clients.iter().map(|client| client.owned_partitions.len()).sum();
         self.group.state() == "Stable"
             && self.group.members().len() == 4
-            && owned == self.partitions as usize + 3
+            && owned_count == self.partitions as usize + 3
     }
 }
 
@@ -463,21 +470,24 @@ fn member_that_acquires_partition_late_cannot_commit_and_is_fenced() {
         sim.apply(action);
         sim.check_invariants();
     }
-    let (late, next_owner) = (sim.clients[1].clone(), sim.clients[3].clone());
+    let (late_client, next_owner) = (sim.clients[1].clone(), sim.clients[3].clone());
     let shared_partitions: Vec<_> =
-        late.owned_partitions.intersection(&next_owner.owned_partitions).copied().collect();
-    assert!(!shared_partitions.is_empty(), "{late:?} {next_owner:?}");
+        late_client.owned_partitions.intersection(&next_owner.owned_partitions).copied().collect();
+    assert!(!shared_partitions.is_empty(), "{late_client:?} {next_owner:?}");
     for partition in &shared_partitions {
         let mut commit = |client: &SimulatedClient| {
             sim.group.check_commit(&client.id, client.epoch, &[*partition], sim.now)
         };
-        assert_eq!((commit(&late), commit(&next_owner)), (Err(ResponseError::StaleMemberEpoch), Ok(())));
+        assert_eq!(
+            (commit(&late_client), commit(&next_owner)),
+            (Err(ResponseError::StaleMemberEpoch), Ok(()))
+        );
     }
 
     sim.apply(Heartbeat(1));
-    let late = &sim.clients[1];
+    let late_client = &sim.clients[1];
     assert_eq!(
-        (late.epoch, late.owned_partitions.len(), late.assigned_partitions.len()),
+        (late_client.epoch, late_client.owned_partitions.len(), late_client.assigned_partitions.len()),
         (0, 0, 0),
         "the member is fenced and must rejoin"
     );
@@ -497,7 +507,7 @@ fn any_action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Members that start on an overloaded node: nobody fails, but many heartbeats time out.
+/// Generates the actions of members on an overloaded node: no member fails, but many heartbeats time out.
 fn action_under_load() -> impl Strategy<Value = Action> {
     prop_oneof![
         2 => (0_usize..4).prop_map(Action::Heartbeat),

@@ -47,8 +47,8 @@ pub fn compare_and_swap(
     expected_version: u64,
     new_membership: &v1::StoredKafkaMembership,
 ) -> Option<StateRow> {
-    let row = || StateRow { key: key.into(), value: Bytes::from(new_membership.encode_to_vec()) };
-    (current_version == expected_version || current_version == new_membership.version).then(row)
+    let build_row = || StateRow { key: key.into(), value: Bytes::from(new_membership.encode_to_vec()) };
+    (current_version == expected_version || current_version == new_membership.version).then(build_row)
 }
 
 #[cfg(test)]
@@ -70,26 +70,26 @@ mod tests {
     #[test]
     fn stale_writer_cannot_replace_the_row() {
         let [first, second] = ["a", "b"].map(|leader| build_membership(groups(leader)).unwrap());
-        let write = |current, expected, new| {
+        let write_membership = |current, expected, new| {
             compare_and_swap(membership_key(TenantId(1), "app"), current, expected, new)
         };
-        let row = write(0, 0, &first).unwrap();
+        let row = write_membership(0, 0, &first).unwrap();
         assert_eq!(decode_membership(Some(&row)), first);
-        assert_eq!(write(first.version, 0, &first), Some(row), "a retry succeeds");
-        assert_eq!(write(first.version, 0, &second), None);
-        assert!(write(first.version, first.version, &second).is_some());
+        assert_eq!(write_membership(first.version, 0, &first), Some(row), "a retry succeeds");
+        assert_eq!(write_membership(first.version, 0, &second), None);
+        assert!(write_membership(first.version, first.version, &second).is_some());
     }
 
     #[test]
     fn row_survives_compaction_until_the_last_member_leaves() {
-        let write = |groups| {
+        let write_membership = |groups| {
             compare_and_swap(membership_key(TenantId(1), "app"), 0, 0, &build_membership(groups).unwrap())
                 .unwrap()
         };
-        assert!(CompactionPlan::default().retains(&write(groups("a"))));
-        let deleted = write(Vec::new());
-        assert!(!CompactionPlan::default().retains(&deleted));
-        assert_eq!(decode_membership(Some(&deleted)), decode_membership(None));
+        assert!(CompactionPlan::default().retains(&write_membership(groups("a"))));
+        let deletion_row = write_membership(Vec::new());
+        assert!(!CompactionPlan::default().retains(&deletion_row));
+        assert_eq!(decode_membership(Some(&deletion_row)), decode_membership(None));
     }
 
     #[test]

@@ -10,8 +10,8 @@ use meridian_types::{Hlc, Offset};
 
 use crate::group::Now;
 
-/// Arrival times are grouped into spans of the delivery delay divided by this number, which bounds the error when
-/// clocks are wrong.
+/// Arrival times are tracked at a resolution of the queue's delivery delay divided by this number. That resolution
+/// bounds the error when clocks are wrong.
 const SPANS_PER_DELAY: u32 = 25;
 /// Upper bound on the number of spans per lane.
 const MAX_SPANS: usize = 32;
@@ -35,19 +35,23 @@ impl ArrivalTimes {
     /// Records that all events before `end` have arrived, and that the last was stored at `stored_at`. `delay` is the
     /// queue's delivery delay.
     pub fn record(&mut self, end_offset: Offset, stored_at: Hlc, delay: Duration, now: Now) {
-        let mut since = stored_instant(stored_at, now);
+        let mut delay_start = stored_instant(stored_at, now);
         if let Some(last_span) = self.0.back_mut() {
             if end_offset <= last_span.end_offset {
                 return;
             }
             // A later offset never starts its delay earlier, even if the clocks disagree.
-            since = since.max(last_span.latest_arrival);
-            if since <= last_span.earliest_arrival + delay / SPANS_PER_DELAY {
-                (last_span.end_offset, last_span.latest_arrival) = (end_offset, since);
+            delay_start = delay_start.max(last_span.latest_arrival);
+            if delay_start <= last_span.earliest_arrival + delay / SPANS_PER_DELAY {
+                (last_span.end_offset, last_span.latest_arrival) = (end_offset, delay_start);
                 return;
             }
         }
-        self.0.push_back(ArrivalSpan { end_offset, earliest_arrival: since, latest_arrival: since });
+        self.0.push_back(ArrivalSpan {
+            end_offset,
+            earliest_arrival: delay_start,
+            latest_arrival: delay_start,
+        });
         // Spans whose delay has passed are merged into one.
         while let [oldest, next, ..] = self.0.make_contiguous()
             && next.latest_arrival + delay <= now.instant
@@ -89,19 +93,19 @@ mod tests {
             steps in prop::collection::vec((0_u64..1_000, 0_u64..40_000, 0_u64..40_000), 1..100),
         ) {
             let (start, mut arrivals, mut elapsed_ms) = (Instant::now(), ArrivalTimes::default(), 0);
-            let mut waits_since: Vec<Instant> = Vec::new();
+            let mut delay_starts: Vec<Instant> = Vec::new();
             for (offset, (step_ms, time, stored_at)) in (0..).zip(steps) {
                 elapsed_ms += step_ms;
                 let now = Now { instant: start + Duration::from_millis(elapsed_ms), time: Timestamp(START_TIME_MS + time) };
                 let stored_at = Hlc::at(Timestamp(START_TIME_MS + stored_at));
                 let since = stored_instant(stored_at, now);
-                waits_since.push(waits_since.last().map_or(since, |last| since.max(*last)));
+                delay_starts.push(delay_starts.last().map_or(since, |last| since.max(*last)));
                 arrivals.record(Offset(offset + 1), stored_at, DELAY, now);
                 prop_assert!(arrivals.0.len() <= MAX_SPANS);
-                for (offset, since) in (0..).zip(&waits_since) {
-                    let remaining = |since: Instant| (since + DELAY).saturating_duration_since(now.instant);
-                    let actual = remaining(arrivals.waiting_since(Offset(offset), stored_at, now));
-                    prop_assert!(actual.abs_diff(remaining(*since)) <= DELAY / SPANS_PER_DELAY, "{}: {:?}", offset, actual);
+                for (offset, since) in (0..).zip(&delay_starts) {
+                    let remaining_delay = |since: Instant| (since + DELAY).saturating_duration_since(now.instant);
+                    let actual_remaining = remaining_delay(arrivals.waiting_since(Offset(offset), stored_at, now));
+                    prop_assert!(actual_remaining.abs_diff(remaining_delay(*since)) <= DELAY / SPANS_PER_DELAY, "{}: {:?}", offset, actual_remaining);
                 }
             }
         }

@@ -58,19 +58,19 @@ mod tests {
     #[test]
     fn rounds_deadlines_up_and_follows_wall_clock() {
         let start = Instant::now();
-        let at = |micros: u64| start + Duration::from_micros(micros);
+        let instant_at_micros = |micros: u64| start + Duration::from_micros(micros);
         let mut clock = Clock::default();
         assert_eq!(clock.to_instant(Tick(0)), None);
         clock.update(Now { instant: start, time: Timestamp(1_000_000) });
-        let deadline = clock.to_tick(at(5_001));
+        let deadline = clock.to_tick(instant_at_micros(5_001));
         assert_eq!(
             (clock.to_instant(deadline), clock.wall_time(deadline)),
-            (Some(at(6_000)), Timestamp(1_000_006))
+            (Some(instant_at_micros(6_000)), Timestamp(1_000_006))
         );
-        clock.update(Now { instant: at(5_999), time: Timestamp(500_000) });
+        clock.update(Now { instant: instant_at_micros(5_999), time: Timestamp(500_000) });
         assert!(clock.now() < deadline);
         assert_eq!(clock.wall_time(deadline), Timestamp(500_001), "that clock was set back");
-        clock.update(Now { instant: at(6_000), time: Timestamp(500_001) });
+        clock.update(Now { instant: instant_at_micros(6_000), time: Timestamp(500_001) });
         assert_eq!(clock.now(), deadline);
         assert_eq!(clock.to_tick(start), Tick(0));
     }

@@ -7,11 +7,12 @@ use super::dead_letters::{DeadLetterBatch, FailedJob};
 use super::jobs::{EventPosition, JobState};
 
 impl Queue {
-    /// Returns the jobs to dead-letter next, with their batch if that may already have been published.
+    /// Returns the jobs to move to the dead-letter stream next. If they belong to a batch that may already have been
+    /// published, also returns that batch.
     pub fn pending_dead_letters(&self, limit: usize) -> Option<(Vec<FailedJob>, Option<DeadLetterBatch>)> {
         let failed_job = |position: EventPosition| {
             let job = self.jobs.get(&position).filter(|job| job.state == JobState::Failed)?;
-            let (tries, reason) = (u32::from(job.tries), self.jobs.text(job.reason).to_owned());
+            let (tries, reason) = (u32::from(job.tries), self.jobs.resolve_string(job.reason).to_owned());
             Some(FailedJob { position, lease_id: job.lease_id, tries, reason })
         };
         if let Some(batch) = &self.dead_letters.last_batch {
@@ -19,8 +20,8 @@ impl Queue {
                 failed_job(*position).filter(|failed_job| failed_job.lease_id == *lease_id)
             };
             if batch.letters.iter().any(|entry| still_failed_job(entry).is_some()) {
-                // Use placeholders for jobs that are already settled. Their batch was published, so resending it only
-                // confirms that.
+                // Use placeholders for the batch's jobs that are already finished. A finished job means that the batch
+                // was published, so the resent batch is deduplicated and never stored.
                 let settled_placeholder =
                     |position, lease_id| FailedJob { position, lease_id, tries: 0, reason: String::new() };
                 let batch_jobs = batch.letters.iter().map(|entry| {

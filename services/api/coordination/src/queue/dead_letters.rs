@@ -8,10 +8,10 @@ use meridian_types::{Cursor, Incarnation, Lane, Offset, Origin, Partition, Produ
 
 use super::jobs::EventPosition;
 
-/// Maximum number of tracked dead-letter streams. All are listed in the row that is written whenever a job is
+/// Maximum number of dead-letter streams tracked per queue. The whole list is written to the log whenever a job is
 /// dead-lettered.
 const MAX_DEAD_LETTER_STREAMS: usize = 64;
-/// Number of redrive calls whose results are remembered.
+/// Number of recent redrive calls (requests to requeue dead letters) whose results are remembered.
 const MAX_REDRIVE_CALLS: usize = 16;
 
 /// Maximum number of queue resets that are remembered per dead-letter stream.
@@ -35,7 +35,8 @@ pub struct FailedJob {
     pub reason: String,
 }
 
-/// Dead letters that are published together. Their producer publishes nothing else, so retries create no duplicates.
+/// Dead letters that are published as one batch. The batch has its own idempotent producer, so retries create no
+/// duplicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetterBatch {
     pub stream: StreamId,
@@ -45,10 +46,10 @@ pub struct DeadLetterBatch {
     pub letters: Vec<(EventPosition, u64)>,
 }
 
-/// A reset that redelivers events. Their earlier dead letters are obsolete: each event is now handled, or dead-lettered
-/// again.
+/// A queue reset that delivers events again. Earlier dead letters of those events become obsolete, because each event
+/// is now either handled or dead-lettered again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Replay {
+pub struct QueueReplay {
     /// The end of the dead-letter stream at the time of the reset.
     pub letters_end: Cursor,
     pub replay_start: Cursor,
@@ -68,7 +69,7 @@ pub struct DeadLetterStream {
     /// The stream's first retained position at the last check. Not stored in the log.
     pub retained_from: Cursor,
     /// Resets that made dead letters obsolete, oldest first.
-    pub replays: Vec<Replay>,
+    pub replays: Vec<QueueReplay>,
     /// Whether `count` still includes obsolete dead letters.
     pub needs_recount: bool,
 }
@@ -76,12 +77,12 @@ pub struct DeadLetterStream {
 impl DeadLetterStream {
     /// Creates a record without dead letters.
     pub fn new(stream: StreamId) -> Self {
-        let start = || Cursor::start(stream);
+        let start_cursor = || Cursor::start(stream);
         Self {
             count: 0,
-            redrive_cursor: start(),
-            end_cursor: start(),
-            retained_from: start(),
+            redrive_cursor: start_cursor(),
+            end_cursor: start_cursor(),
+            retained_from: start_cursor(),
             replays: Vec::new(),
             needs_recount: false,
         }
@@ -99,7 +100,7 @@ impl DeadLetterStream {
         if self.replays.len() >= MAX_REPLAYS {
             self.replays.remove(0);
         }
-        self.replays.push(Replay {
+        self.replays.push(QueueReplay {
             letters_end: self.end_cursor.clone(),
             replay_start: start.clone(),
             replay_end: None,
@@ -112,7 +113,7 @@ impl DeadLetterStream {
         let is_before = |position: EventPosition, cursor: &Cursor| {
             position.offset < cursor.next(position.lane.origin, position.lane.partition)
         };
-        self.replays.iter().any(|Replay { letters_end, replay_start, replay_end }| {
+        self.replays.iter().any(|QueueReplay { letters_end, replay_start, replay_end }| {
             is_before(letter, letters_end)
                 && !is_before(event, replay_start)
                 && replay_end.as_ref().is_none_or(|replay_end| is_before(event, replay_end))
@@ -122,13 +123,13 @@ impl DeadLetterStream {
     /// Returns the number of dead letters that the stream still retains. This is an upper bound if others also write to
     /// the stream.
     pub fn retained_count(&self) -> u64 {
-        let retained = |(lane, end): (Lane, Offset)| {
+        let retained_in_lane = |(lane, end): (Lane, Offset)| {
             let from = |cursor: &Cursor| cursor.next(lane.origin, lane.partition);
             end.0.saturating_sub(from(&self.redrive_cursor).max(from(&self.retained_from)).0)
         };
-        let mut retained = self.end_cursor.lanes().map(retained).peekable();
-        // Fall back to `count` for rows in the older format, which have no end position.
-        if retained.peek().is_none() { self.count } else { self.count.min(retained.sum()) }
+        let mut retained_in_lane = self.end_cursor.lanes().map(retained_in_lane).peekable();
+        // Fall back to `count` if the record was stored in the older format, which has no end position.
+        if retained_in_lane.peek().is_none() { self.count } else { self.count.min(retained_in_lane.sum()) }
     }
 }
 
@@ -258,8 +259,11 @@ mod tests {
         }
         letters.stream_mut(StreamId(1000)).count = 1;
         letters.stream_mut(StreamId(1001)).count = 1;
-        let remaining: Vec<u64> = letters.streams.keys().map(|stream| stream.0).take(6).collect();
-        assert_eq!((remaining, letters.streams.len()), (vec![1, 2, 3, 4, 6, 7], MAX_DEAD_LETTER_STREAMS));
+        let remaining_stream_ids: Vec<u64> = letters.streams.keys().map(|stream| stream.0).take(6).collect();
+        assert_eq!(
+            (remaining_stream_ids, letters.streams.len()),
+            (vec![1, 2, 3, 4, 6, 7], MAX_DEAD_LETTER_STREAMS)
+        );
 
         let id = |index: u8| Bytes::from(vec![index]);
         for index in 0..=MAX_REDRIVE_CALLS as u8 {
@@ -277,18 +281,24 @@ mod tests {
         let lane = Lane { stream: StreamId(7), partition: Partition(3), origin: Origin::first(RegionId(2)) };
         let position = EventPosition { lane, offset: Offset(99) };
         let failed_job = FailedJob { position, lease_id: 5, tries: 4, reason: "no such customer".into() };
-        let header = |key: &str, value: &'static str| Header { key: key.into(), value: Some(value.into()) };
-        let event =
-            Event { headers: vec![header("trace", "1"), header(GROUP_HEADER, "other")], ..Event::default() };
+        let build_header =
+            |key: &str, value: &'static str| Header { key: key.into(), value: Some(value.into()) };
+        let event = Event {
+            headers: vec![build_header("trace", "1"), build_header(GROUP_HEADER, "other")],
+            ..Event::default()
+        };
         let letter = to_dead_letter(event, &failed_job, "orders", "billing");
-        assert_eq!(letter.headers[0], header("trace", "1"));
-        assert_eq!(letter.headers[1], header("meridian-dead-stream", "orders"));
+        assert_eq!(letter.headers[0], build_header("trace", "1"));
+        assert_eq!(letter.headers[1], build_header("meridian-dead-stream", "orders"));
         assert_eq!(letter.headers.len(), 7, "another queue's headers are omitted");
         let parsed = parse_dead_letter(&letter.headers).unwrap();
         let expected =
             DeadLetterInfo { position, group: "billing".into(), tries: 4, reason: "no such customer".into() };
         assert_eq!(parsed, expected);
         assert_eq!(parse_dead_letter(&letter.headers[..1]), None);
-        assert_eq!(parse_dead_letter(&[header(LANE_HEADER, "7/3/2"), header(OFFSET_HEADER, "1")]), None);
+        assert_eq!(
+            parse_dead_letter(&[build_header(LANE_HEADER, "7/3/2"), build_header(OFFSET_HEADER, "1")]),
+            None
+        );
     }
 }

@@ -25,11 +25,11 @@ impl Queue {
     /// Whether any job suspected of crashing workers is waiting or running. If so, some workers may be denied jobs that
     /// others would get.
     pub fn is_isolating(&self) -> bool {
-        !self.suspects.is_empty() || !self.isolated_workers.is_empty()
+        !self.crash_suspects.is_empty() || !self.isolated_workers.is_empty()
     }
 
-    /// Returns the complete response for a worker affected by isolation: one suspect, or no events. Returns `None` if
-    /// the worker may lease ordinary jobs.
+    /// Handles a lease request from a worker that is reserved for a job suspected of crashing workers. Returns that one
+    /// job, or no events. Returns `None` if the worker may lease ordinary jobs.
     pub(super) fn lease_isolated(&mut self, request: &LeaseRequest, now: Now) -> Option<Vec<LeasedEvent>> {
         let jobs = &self.jobs;
         self.isolated_workers.retain(|_, (position, lease_id)| {
@@ -60,7 +60,7 @@ impl Queue {
     }
 
     fn next_suspect(&mut self, request: &LeaseRequest) -> Option<EventPosition> {
-        while let Some(position) = self.suspects.pop(&request.lanes) {
+        while let Some(position) = self.crash_suspects.pop(&request.lanes) {
             self.jobs.set_enqueued(&position, false);
             match self
                 .jobs

@@ -13,7 +13,8 @@ use meridian_types::{Lane, Offset};
 use super::clock::{Clock, Tick};
 use super::string_pool::{StringId, StringPool};
 
-/// Jobs per page (one log row). Small, because a page is written whole and replicated to all regions.
+/// Number of jobs per page. Small, because a page is written whole, as one record in the log, and replicated to all
+/// regions.
 const JOBS_PER_PAGE: usize = 16;
 /// Maximum number of job pages, because a page number takes two bytes in its row's key.
 const MAX_PAGES: usize = 1 << 16;
@@ -154,7 +155,7 @@ pub struct JobTable {
     slots: BTreeMap<Lane, BTreeMap<Offset, Slot>>,
     len: usize,
     /// Pages that have been used and have a free slot.
-    open_pages: BTreeSet<u16>,
+    pages_with_space: BTreeSet<u16>,
     /// The lowest page number from which no page has ever been used.
     first_unused_page: u32,
     /// Pages that must be written to the log.
@@ -180,7 +181,7 @@ impl JobTable {
     }
 
     /// Resolves a job's interned worker name or failure reason.
-    pub fn text(&self, text: StringId) -> &str {
+    pub fn resolve_string(&self, text: StringId) -> &str {
         self.strings.get(text)
     }
 
@@ -218,7 +219,8 @@ impl JobTable {
 
     /// Adds a job that is not yet in the table. Returns `false` if the table is full.
     pub fn add(&mut self, position: EventPosition, job: Job) -> bool {
-        let page = self.open_pages.first().copied().or_else(|| u16::try_from(self.first_unused_page).ok());
+        let page =
+            self.pages_with_space.first().copied().or_else(|| u16::try_from(self.first_unused_page).ok());
         let Some(page) = page else { return false };
         self.dirty_pages.insert(page);
         self.put(page, position, job);
@@ -244,16 +246,16 @@ impl JobTable {
         self.update_in_memory(&position, init);
     }
 
-    /// Inserts a job into a page. If the page is full, which no valid log causes, the job is dropped and its event is
-    /// read again from the stream.
+    /// Inserts a job into a page. A page is full only if the stored state is invalid. The job is then dropped, and its
+    /// event is read again from the stream.
     fn put(&mut self, page: u16, position: EventPosition, job: Job) {
-        self.open_pages.extend((self.first_unused_page..=u32::from(page)).map(|page| page as u16));
+        self.pages_with_space.extend((self.first_unused_page..=u32::from(page)).map(|page| page as u16));
         self.first_unused_page = self.first_unused_page.max(u32::from(page) + 1);
         let jobs = self.pages.entry(page).or_insert_with(|| Box::new([None; JOBS_PER_PAGE]));
         let Some(index) = jobs.iter().position(Option::is_none) else { return };
         jobs[index] = Some(JobEntry { position, job });
         if jobs.iter().all(Option::is_some) {
-            self.open_pages.remove(&page);
+            self.pages_with_space.remove(&page);
         }
         let slot = Slot::new(page, index);
         self.slots.entry(position.lane).or_default().insert(position.offset, slot);
@@ -274,7 +276,7 @@ impl JobTable {
             offsets.remove(&position.offset);
         }
         self.len -= 1;
-        self.open_pages.insert(slot.page());
+        self.pages_with_space.insert(slot.page());
         self.dirty_pages.insert(slot.page());
         self.untrack(slot, *position, &job);
         job.string_ids().into_iter().for_each(|text| self.strings.release(text));
@@ -390,7 +392,7 @@ impl JobTable {
     /// Iterates over the workers that hold leases, with each one's lease count and last activity.
     pub fn workers(&self) -> impl Iterator<Item = (&str, u32, Instant)> {
         self.workers.iter().filter_map(move |(worker, load)| {
-            Some((self.text(*worker), load.leases, self.clock.to_instant(load.last_seen)?))
+            Some((self.resolve_string(*worker), load.leases, self.clock.to_instant(load.last_seen)?))
         })
     }
 
@@ -420,13 +422,13 @@ impl JobTable {
         entry.for_each(|entry| entry.job.is_enqueued = false);
     }
 
-    /// The pages that have changed since the last call.
+    /// Takes the pages of jobs that have changed since the last call.
     pub fn take_dirty_pages(&mut self) -> Vec<(u16, Vec<(EventPosition, Job)>)> {
-        let jobs = |page: u16| {
+        let jobs_in_page = |page: u16| {
             let entry = self.pages.get(&page).into_iter().flat_map(|page| page.iter().flatten());
             entry.map(|entry| (entry.position, entry.job)).collect()
         };
-        std::mem::take(&mut self.dirty_pages).into_iter().map(|page| (page, jobs(page))).collect()
+        std::mem::take(&mut self.dirty_pages).into_iter().map(|page| (page, jobs_in_page(page))).collect()
     }
 
     /// Marks all pages for writing to the log.

@@ -24,14 +24,14 @@ impl JobTable {
     /// Asserts that the incremental counts match a scan of all jobs.
     pub fn check_invariants(&self) {
         let (mut counts, mut timers, mut failed) = (JobCounts::default(), BTreeSet::new(), BTreeSet::new());
-        let mut workers: HashMap<StringId, u32> = HashMap::new();
+        let mut leases_by_worker: HashMap<StringId, u32> = HashMap::new();
         for (position, job) in self.iter() {
             let slot = self.slot(&position).unwrap();
             match job.state {
                 JobState::Leased { worker, until } => {
                     counts.leased += 1;
                     timers.insert((until, slot));
-                    *workers.entry(worker).or_default() += 1;
+                    *leases_by_worker.entry(worker).or_default() += 1;
                 }
                 JobState::Delayed { until } => {
                     counts.delayed += 1;
@@ -47,9 +47,10 @@ impl JobTable {
         assert_eq!((self.counts, &self.timers, &self.failed_jobs), (counts, &timers, &failed));
         let tracked_leases: HashMap<StringId, u32> =
             self.workers.iter().map(|(worker, load)| (*worker, load.leases)).collect();
-        assert_eq!((tracked_leases, self.len), (workers, self.iter().count()));
-        let is_open = |page: &u16| self.pages.get(page).is_none_or(|jobs| jobs.iter().any(Option::is_none));
-        assert!(self.open_pages.iter().all(is_open), "{:?}", self.open_pages);
+        assert_eq!((tracked_leases, self.len), (leases_by_worker, self.iter().count()));
+        let has_free_slot =
+            |page: &u16| self.pages.get(page).is_none_or(|jobs| jobs.iter().any(Option::is_none));
+        assert!(self.pages_with_space.iter().all(has_free_slot), "{:?}", self.pages_with_space);
     }
 }
 
@@ -119,7 +120,7 @@ proptest! {
             jobs.clock.update(Now { instant: now, time: Timestamp(lease_id) });
             let until = jobs.clock.to_tick(now + Duration::from_millis(variant));
             let name = format!("w{variant}");
-            let state = |strings: &mut StringPool| match step {
+            let build_job_state = |strings: &mut StringPool| match step {
                 0 | 1 => JobState::Leased { worker: strings.intern(&name), until },
                 2 => JobState::Expired { worker: strings.intern(&name) },
                 3 => JobState::Delayed { until },
@@ -131,10 +132,10 @@ proptest! {
                 jobs.remove(&job_position);
             } else if jobs.get(&job_position).is_some() {
                 jobs.update(&job_position, |job, strings| {
-                    job.state = state(strings);
+                    job.state = build_job_state(strings);
                     job.reason = strings.intern(&name);
                 });
-                prop_assert_eq!(jobs.text(jobs.get(&job_position).unwrap().reason), name.as_str());
+                prop_assert_eq!(jobs.resolve_string(jobs.get(&job_position).unwrap().reason), name.as_str());
             } else {
                 jobs.add(job_position, Job { is_redriven: variant == 0, ..job(lease_id) });
             }

@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn memory_estimate_covers_key_size() {
         // A hash table has one control byte per entry. It doubles when 7/8 full, so it is at least 7/16 full.
-        let entry = size_of::<KeyHash>() + size_of::<EventPosition>() + 1;
-        assert!(entry * 16 / 7 <= KEY_ENTRY_BYTES, "{entry}");
+        let entry_bytes = size_of::<KeyHash>() + size_of::<EventPosition>() + 1;
+        assert!(entry_bytes * 16 / 7 <= KEY_ENTRY_BYTES, "{entry_bytes}");
     }
 }

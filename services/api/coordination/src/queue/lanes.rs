@@ -8,7 +8,7 @@ use meridian_types::{Lane, Offset, Origin};
 
 use super::jobs::EventPosition;
 
-/// Minimum length of a polling round. A worker that is waiting for events polls at least once per round.
+/// Minimum length of a polling round: the period in which every waiting worker polls at least once.
 const POLL_ROUND_DURATION: Duration = Duration::from_secs(1);
 
 /// The lanes from which a worker leases events. An empty set matches all lanes.
@@ -28,31 +28,31 @@ impl LaneFilter {
 /// A FIFO list of events. It is indexed by lane, so that a filtered pop does not scan the events of other lanes.
 #[derive(Debug, Default)]
 pub(super) struct ReadyList {
-    /// Each lane's offsets with their tickets, which give the order of insertion. No list is empty.
+    /// Each lane's offsets, paired with their insertion numbers. No list is empty.
     by_lane: BTreeMap<Lane, VecDeque<(u64, Offset)>>,
-    /// The lanes, keyed by the ticket (insertion number) of their oldest entry.
-    lanes_by_head_ticket: BTreeMap<u64, Lane>,
-    last_ticket: u64,
+    /// The lanes, keyed by the insertion number of their oldest entry.
+    lanes_by_oldest_entry: BTreeMap<u64, Lane>,
+    last_insertion_number: u64,
 }
 
 impl ReadyList {
     pub fn push(&mut self, position: EventPosition) {
-        self.last_ticket += 1;
+        self.last_insertion_number += 1;
         let entries = self.by_lane.entry(position.lane).or_default();
         if entries.is_empty() {
-            self.lanes_by_head_ticket.insert(self.last_ticket, position.lane);
+            self.lanes_by_oldest_entry.insert(self.last_insertion_number, position.lane);
         }
-        entries.push_back((self.last_ticket, position.offset));
+        entries.push_back((self.last_insertion_number, position.offset));
     }
 
     /// Removes the oldest event in any of the given lanes.
     pub fn pop(&mut self, lanes: &LaneFilter) -> Option<EventPosition> {
-        let lane = *self.lanes_by_head_ticket.values().find(|lane| lanes.matches(**lane))?;
+        let lane = *self.lanes_by_oldest_entry.values().find(|lane| lanes.matches(**lane))?;
         let entries = self.by_lane.get_mut(&lane)?;
         let (ticket, offset) = entries.pop_front()?;
-        self.lanes_by_head_ticket.remove(&ticket);
+        self.lanes_by_oldest_entry.remove(&ticket);
         if let Some((next_ticket, _)) = entries.front() {
-            self.lanes_by_head_ticket.insert(*next_ticket, lane);
+            self.lanes_by_oldest_entry.insert(*next_ticket, lane);
         } else {
             self.by_lane.remove(&lane);
         }
@@ -60,12 +60,12 @@ impl ReadyList {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.lanes_by_head_ticket.is_empty()
+        self.lanes_by_oldest_entry.is_empty()
     }
 }
 
-/// Tracks the lanes that workers have requested recently. Time is counted in polling rounds, which advance only on
-/// requests, so that lanes do not lapse while their worker is busy.
+/// Tracks the lanes that workers have requested recently. Time is counted in polling rounds of at least a second, which
+/// advance only on requests, so a lane stays requested while its worker is busy.
 #[derive(Debug, Default)]
 pub(super) struct LaneDemand {
     round_start: Option<Instant>,

@@ -2,7 +2,8 @@
 
 use meridian_wire::v1;
 
-/// Maximum ranges of lost offsets per lane. Small, because every stored row of settled events repeats them.
+/// Maximum number of lost offset ranges per lane. Small, because the ranges are repeated in every stored record of the
+/// lane's progress.
 const MAX_LOSS_RANGES: usize = 32;
 
 /// Status of an offset in the loss record.

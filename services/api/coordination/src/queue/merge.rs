@@ -17,9 +17,9 @@ use super::{Admission, EventContent, Queue, READ_AHEAD_BYTES, READ_AHEAD_EVENTS,
 use crate::group::Now;
 
 impl Queue {
-    /// Records the end offsets of the lanes, and whether partitions were ever added. Call it before
-    /// [`Queue::on_events`], with ends that were looked up after the arriving events were stored, so that they include
-    /// every earlier event.
+    /// Records the end offsets of the lanes, and whether partitions were ever added. Call this before passing new
+    /// events to [`Queue::on_events`]. Look `ends` up after those events were stored, so that `ends` covers every
+    /// earlier event.
     pub fn set_end_offsets(
         &mut self,
         ends: impl IntoIterator<Item = (Lane, Offset)>,
@@ -96,16 +96,17 @@ impl Queue {
         if has_changed { Some(ReadAction::Restart) } else { awaited_lane.map(|_| ReadAction::Continue) }
     }
 
-    /// Keeps the earliest batches, about half of the buffer, and pauses the lanes that lose events. Returns whether it paused another lane.
+    /// Shrinks the read-ahead buffer to about half by evicting its latest batches, and pauses reading the affected
+    /// lanes. Returns whether any lane was newly paused.
     fn evict_latest_events(&mut self, blocked_lanes: &BTreeSet<Lane>) -> bool {
-        let mut buffered: Vec<(Hlc, Lane, usize)> = Vec::new();
+        let mut buffered_events: Vec<(Hlc, Lane, usize)> = Vec::new();
         for &lane in self.buffered_lanes.difference(blocked_lanes) {
             let buffer = self.lanes.get(&lane).into_iter().flat_map(|lane_state| &lane_state.buffer);
-            buffered.extend(buffer.map(|content| (content.hlc, lane, content.bytes())));
+            buffered_events.extend(buffer.map(|content| (content.hlc, lane, content.bytes())));
         }
-        buffered.sort_unstable();
+        buffered_events.sort_unstable();
         let (mut last_retained, mut bytes) = (None, 0);
-        for (hlc, lane, event_bytes) in buffered.into_iter().take(READ_AHEAD_EVENTS / 2) {
+        for (hlc, lane, event_bytes) in buffered_events.into_iter().take(READ_AHEAD_EVENTS / 2) {
             (last_retained, bytes) = (Some((hlc, lane)), bytes + event_bytes);
             if bytes >= READ_AHEAD_BYTES / 2 {
                 break;
@@ -129,10 +130,10 @@ impl Queue {
 
     /// Resumes the first paused lanes, until their next batches would fill the buffer.
     fn resume_paused_lanes(&mut self, runnable_lanes: &[Lane]) {
-        let mut bytes = 0;
+        let mut resumed_bytes = 0;
         for lane in runnable_lanes.iter().filter(|lane| !self.buffered_lanes.contains(*lane)) {
-            bytes += self.paused_lanes.remove(lane).unwrap_or(0);
-            if bytes >= READ_AHEAD_BYTES {
+            resumed_bytes += self.paused_lanes.remove(lane).unwrap_or(0);
+            if resumed_bytes >= READ_AHEAD_BYTES {
                 break;
             }
         }

@@ -8,8 +8,8 @@ type Batches = Vec<Vec<(u64, u64)>>;
 /// Simulates the reader and one worker. Returns the events' storage times in lease order, and the peak buffer size.
 fn lease_all_events(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usize) {
     let (mut queue, now) = (queue(true), time_at(Instant::now(), 0));
-    let end = |batches: &Vec<(u64, u64)>| Offset(batches.iter().map(|(_, events)| events).sum());
-    queue.set_end_offsets((0..).map(lane).zip(lanes.iter().map(end)), true);
+    let end_offset_of = |batches: &Vec<(u64, u64)>| Offset(batches.iter().map(|(_, events)| events).sum());
+    queue.set_end_offsets((0..).map(lane).zip(lanes.iter().map(end_offset_of)), true);
     let (mut cursor, mut lease_order, mut peak_buffered_events) = (queue.read_cursor(), Vec::new(), 0);
     for partition in (0..lanes.len()).cycle().take(2_000) {
         match queue.read_action(now) {
@@ -67,14 +67,14 @@ fn event_waits_until_earlier_lanes_are_read_or_lost() {
 
 #[test]
 fn stalled_lane_blocks_only_lanes_that_may_share_keys() {
-    let restored_region = Lane { origin: Origin::first(RegionId(2)), ..lane(0) };
+    let other_origin_lane = Lane { origin: Origin::first(RegionId(2)), ..lane(0) };
     for (has_added_partitions, expected) in [(false, vec![(1, 0)]), (true, vec![])] {
         let (mut queue, now) = (queue(true), time_at(Instant::now(), 0));
         queue.set_end_offsets([], has_added_partitions);
-        for (time, lane) in (1..).zip([lane(0), restored_region, lane(1)]) {
+        for (time, lane) in (1..).zip([lane(0), other_origin_lane, lane(1)]) {
             queue.on_events(lane, Hlc(time), vec![event(0, "")], now);
         }
-        let lanes = LaneFilter([restored_region, lane(1)].into());
+        let lanes = LaneFilter([other_origin_lane, lane(1)].into());
         assert_eq!(
             positions(&queue.lease_events(&LeaseRequest { lanes, ..lease_request("w", 9) }, now).0),
             expected
@@ -85,9 +85,9 @@ fn stalled_lane_blocks_only_lanes_that_may_share_keys() {
 #[test]
 fn unrequested_origin_blocks_nothing() {
     let (mut queue, start) = (queue(true), Instant::now());
-    let other_region = Lane { origin: Origin::first(RegionId(2)), ..lane(0) };
+    let other_region_lane = Lane { origin: Origin::first(RegionId(2)), ..lane(0) };
     queue.set_end_offsets([], true);
-    for (time, lane) in (1..).zip([other_region, lane(0), lane(1)]) {
+    for (time, lane) in (1..).zip([other_region_lane, lane(0), lane(1)]) {
         queue.on_events(lane, Hlc(time), vec![event(0, "")], time_at(start, 0));
     }
     let local_request =
@@ -99,5 +99,5 @@ fn unrequested_origin_blocks_nothing() {
     );
     assert_eq!(positions(&queue.lease_events(&local_request, time_at(start, 1_000)).0), [(0, 0), (1, 0)]);
     let remaining = lease_events(&mut queue, 9, time_at(start, 1_000));
-    assert_eq!(remaining.iter().map(|leased| leased.position.lane).collect::<Vec<_>>(), [other_region]);
+    assert_eq!(remaining.iter().map(|leased| leased.position.lane).collect::<Vec<_>>(), [other_region_lane]);
 }

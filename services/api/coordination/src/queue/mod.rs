@@ -55,7 +55,8 @@ const MAX_BLOCKED_BYTES: usize = 4 << 20;
 const ESTIMATED_EVENT_BYTES: usize = 16 * 1024;
 /// Memory that an event uses in addition to its key, value and headers.
 const EVENT_OVERHEAD_BYTES: usize = 200;
-/// A lane whose next event is delayed for longer than this is evicted from a full buffer, and read again later.
+/// If the read-ahead buffer is full, a lane whose next event is delayed for longer than this is evicted and read again
+/// later.
 const LONG_DELAY_THRESHOLD: Duration = Duration::from_secs(5);
 /// An evicted lane is read again this long before its next event is due.
 const PREFETCH_LEAD_TIME: Duration = Duration::from_secs(2);
@@ -67,7 +68,7 @@ const MAX_REASON_BYTES: usize = 500;
 /// Estimated memory used by the state of one lane.
 const LANE_OVERHEAD_BYTES: usize = 500;
 const BLOCKED_ENTRY_BYTES: usize = 160;
-/// Memory of an entry of `Queue::redriven_from`.
+/// Estimated memory of one entry in `Queue::redriven_from`, which tracks the dead letters that were queued again.
 const REDRIVEN_ENTRY_BYTES: usize = 80;
 
 /// An event and the HLC at which it was stored.
@@ -79,16 +80,20 @@ pub struct EventContent {
 
 impl EventContent {
     pub fn bytes(&self) -> usize {
-        let len = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
-        let headers = self.event.headers.iter().map(|header| header.key.len() + len(&header.value) + 64);
-        EVENT_OVERHEAD_BYTES + len(&self.event.key) + len(&self.event.value) + headers.sum::<usize>()
+        let optional_len = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
+        let headers =
+            self.event.headers.iter().map(|header| header.key.len() + optional_len(&header.value) + 64);
+        EVENT_OVERHEAD_BYTES
+            + optional_len(&self.event.key)
+            + optional_len(&self.event.value)
+            + headers.sum::<usize>()
     }
 }
 
 /// Copies an event's buffers, so that it does not keep the rest of its batch in memory.
 pub fn detach_buffers(event: &mut v1::StoredEvent) {
-    let parts = event.headers.iter_mut().map(|header| &mut header.value);
-    for part in parts.chain([&mut event.key, &mut event.value]).flatten() {
+    let header_values = event.headers.iter_mut().map(|header| &mut header.value);
+    for part in header_values.chain([&mut event.key, &mut event.value]).flatten() {
         *part = Bytes::copy_from_slice(part);
     }
 }
@@ -161,7 +166,7 @@ struct BlockedEvent {
 /// An event that is about to be leased for the first time.
 type UntriedEvent = (EventPosition, Option<KeyHash>, Option<EventContent>);
 
-/// Result of trying to admit a lane's next buffered event.
+/// The result of trying to take a lane's next event from the read-ahead buffer for leasing.
 enum Admission {
     Ready(UntriedEvent),
     /// The event now waits for an earlier event with the same key.
@@ -177,22 +182,22 @@ struct LaneState {
     /// The next offset expected from the reader.
     next_read_offset: Offset,
     buffer: VecDeque<EventContent>,
-    /// Start times of the delivery delay of untried events.
+    /// When the delivery delay started for each event that has not been leased yet.
     arrivals: ArrivalTimes,
-    /// The lane is known to have events up to here.
+    /// The highest end offset known for the lane.
     known_end_offset: Offset,
-    /// No event from `next_read_offset` on was stored before this time.
-    unread_since: Hlc,
+    /// Lower bound of the storage time of the events from `next_read_offset` on.
+    min_unread_hlc: Hlc,
     /// The HLC under which the lane is listed in `Queue::pending_lanes`, if it is listed.
     pending_hlc: Option<Hlc>,
     /// The first offset that this region still stores. See [`Queue::set_retained`].
-    retained: Offset,
-    untrimmed: Offset,
+    first_retained_offset: Offset,
+    first_untrimmed_offset: Offset,
 }
 
 impl LaneState {
     fn new(progress: LaneProgress) -> Self {
-        Self { next_read_offset: progress.floor(), progress, ..Self::default() }
+        Self { next_read_offset: progress.settled_below(), progress, ..Self::default() }
     }
 }
 
@@ -221,10 +226,10 @@ pub struct Queue {
     /// Lanes whose reading is suspended to leave buffer space for other lanes, each with the time at which its next
     /// event started waiting.
     stalled_lanes: BTreeMap<Lane, Instant>,
-    /// Lanes with buffered or unread events, by the earliest time at which their next event can have been stored.
+    /// Lanes that have buffered or unread events, ordered by a lower bound of their next event's storage time.
     pending_lanes: BTreeSet<(Hlc, Lane)>,
-    /// Lanes that are not read until the time-ordered merge of all lanes reaches them, each with the size of its next
-    /// batch.
+    /// Lanes whose reading is paused until the earlier events of other lanes have been taken, each with the size of its
+    /// next batch.
     paused_lanes: BTreeMap<Lane, usize>,
     /// Whether partitions were ever added, in which case any two lanes may share keys.
     has_added_partitions: bool,
@@ -243,7 +248,7 @@ pub struct Queue {
     /// Formerly blocked events, which are leased once the job table has capacity. Entries may be stale.
     unblocked_events: ReadyList,
     /// Jobs suspected of crashing their worker. Each waits for a worker that has no other jobs.
-    suspects: ReadyList,
+    crash_suspects: ReadyList,
     /// Workers that are running a job suspected of crashing workers, each with that job's position and lease id.
     isolated_workers: BTreeMap<Arc<str>, (EventPosition, u64)>,
     /// The worker that gets no new jobs, so that it can run a suspected crashing job alone, and the time of its last
@@ -282,7 +287,7 @@ impl Queue {
             key_order: KeyOrder::default(),
             retries: ReadyList::default(),
             unblocked_events: ReadyList::default(),
-            suspects: ReadyList::default(),
+            crash_suspects: ReadyList::default(),
             isolated_workers: BTreeMap::new(),
             draining_worker: None,
             dead_letters: DeadLetters::default(),
@@ -331,7 +336,7 @@ impl Queue {
             }
             // Skip any offsets between events, which belong to transaction markers and aborted events.
             lane_state.progress.mark_skipped(lane_state.next_read_offset, offset);
-            (lane_state.next_read_offset, lane_state.unread_since) = (offset.plus(1), hlc);
+            (lane_state.next_read_offset, lane_state.min_unread_hlc) = (offset.plus(1), hlc);
             let position = EventPosition { lane, offset };
             let is_known = self.jobs.get(&position).is_some() || self.blocked_events.contains_key(&position);
             if is_known || lane_state.progress.is_settled(offset) {
@@ -365,8 +370,9 @@ impl Queue {
 
     /// Returns a lane's state. A new lane is created at the queue's start position.
     fn lane_state_mut(&mut self, lane: Lane) -> &mut LaneState {
-        let init = || LaneState::new(LaneProgress::new(self.start.next(lane.origin, lane.partition)));
-        self.lanes.entry(lane).or_insert_with(init)
+        let new_lane_state =
+            || LaneState::new(LaneProgress::new(self.start.next(lane.origin, lane.partition)));
+        self.lanes.entry(lane).or_insert_with(new_lane_state)
     }
 
     /// Applies `change` to a lane's state, and updates the memory accounting and the indexes.
@@ -386,7 +392,7 @@ impl Queue {
             self.dirty_lanes.insert(lane);
         }
         let unread_hlc =
-            (lane_state.next_read_offset < lane_state.known_end_offset).then_some(lane_state.unread_since);
+            (lane_state.next_read_offset < lane_state.known_end_offset).then_some(lane_state.min_unread_hlc);
         let pending_hlc = lane_state.buffer.front().map(|first_event| first_event.hlc).or(unread_hlc);
         let previous_hlc = std::mem::replace(&mut lane_state.pending_hlc, pending_hlc);
         if previous_hlc != pending_hlc {
@@ -400,15 +406,15 @@ impl Queue {
     /// Drops a lane's buffered events after the first `keep_count`. They are read again.
     fn rewind(&mut self, lane: Lane, keep_count: usize) {
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
-        let dropped = lane_state.buffer.split_off(keep_count);
+        let dropped_events = lane_state.buffer.split_off(keep_count);
         lane_state.buffer.shrink_to_fit();
-        if let Some(first_event) = dropped.front() {
+        if let Some(first_event) = dropped_events.front() {
             lane_state.known_end_offset = lane_state.known_end_offset.max(lane_state.next_read_offset);
-            (lane_state.next_read_offset, lane_state.unread_since) =
+            (lane_state.next_read_offset, lane_state.min_unread_hlc) =
                 (Offset(first_event.event.offset), first_event.hlc);
         }
-        self.buffer_usage.events -= dropped.len();
-        self.buffer_usage.bytes -= dropped.iter().map(EventContent::bytes).sum::<usize>();
+        self.buffer_usage.events -= dropped_events.len();
+        self.buffer_usage.bytes -= dropped_events.iter().map(EventContent::bytes).sum::<usize>();
         if keep_count == 0 {
             self.buffered_lanes.remove(&lane);
         }
@@ -455,13 +461,14 @@ impl Queue {
             **since + self.settings.delivery_delay <= now.instant + PREFETCH_LEAD_TIME
                 && self.lane_demand.is_requested(**lane)
                 && self.blocked_events.len() < MAX_BLOCKED_EVENTS / 2
-                && lane_state
-                    .is_none_or(|lane_state| lane_state.progress.is_in_window(lane_state.next_read_offset))
+                && lane_state.is_none_or(|lane_state| {
+                    lane_state.progress.is_in_bitmap_range(lane_state.next_read_offset)
+                })
         };
-        let resumable: Vec<Lane> =
+        let resumable_lanes: Vec<Lane> =
             self.stalled_lanes.iter().filter(can_resume).map(|(lane, _)| *lane).collect();
-        if !resumable.is_empty() {
-            self.stalled_lanes.retain(|lane, _| !resumable.contains(lane));
+        if !resumable_lanes.is_empty() {
+            self.stalled_lanes.retain(|lane, _| !resumable_lanes.contains(lane));
             return ReadAction::Restart;
         }
         if self.is_buffer_full() {
@@ -488,11 +495,11 @@ impl Queue {
         let offset = Offset(first_event.event.offset);
         let key = key_hash(first_event.event.key.as_ref()).filter(|_| self.settings.ordered_by_key);
         let is_blocked = key.is_some_and(|key| self.key_order.active_event(key).is_some());
-        let is_full = !lane_state.progress.is_in_window(offset)
+        let is_at_capacity = !lane_state.progress.is_in_bitmap_range(offset)
             || is_blocked && self.blocked_events.len() >= MAX_BLOCKED_EVENTS;
-        let since = lane_state.arrivals.waiting_since(offset, first_event.hlc, now);
-        let is_delayed = since + self.settings.delivery_delay > now.instant + LONG_DELAY_THRESHOLD;
-        (is_full || is_delayed || !self.lane_demand.is_requested(lane)).then_some(since)
+        let waiting_since = lane_state.arrivals.waiting_since(offset, first_event.hlc, now);
+        let is_delayed = waiting_since + self.settings.delivery_delay > now.instant + LONG_DELAY_THRESHOLD;
+        (is_at_capacity || is_delayed || !self.lane_demand.is_requested(lane)).then_some(waiting_since)
     }
 
     /// Leases events to a worker. Also returns the time at which more may become available, if known.
@@ -504,7 +511,7 @@ impl Queue {
         if let Some(leased) = self.lease_isolated(request, now) {
             return (leased, self.jobs.next_timer());
         }
-        let (mut leased, mut bytes, mut next_at) = (Vec::new(), 0, None);
+        let (mut leased, mut bytes, mut next_due_at) = (Vec::new(), 0, None);
         while leased.len() < request.max_events && bytes < request.max_bytes {
             let candidate = match self.next_available(&request.lanes) {
                 Some(position) => {
@@ -514,14 +521,14 @@ impl Queue {
                     self.blocked_bytes -= content.as_ref().map_or(0, EventContent::bytes);
                     Some((position, key, content))
                 }
-                None if self.jobs.has_capacity() => self.next_untried(&request.lanes, now, &mut next_at),
+                None if self.jobs.has_capacity() => self.next_untried(&request.lanes, now, &mut next_due_at),
                 None => None,
             };
             let Some((position, key, content)) = candidate else { break };
             bytes += content.as_ref().map_or(ESTIMATED_EVENT_BYTES, EventContent::bytes);
             leased.push(self.lease(position, key, content, request, now));
         }
-        (leased, [next_at, self.jobs.next_timer()].into_iter().flatten().min())
+        (leased, [next_due_at, self.jobs.next_timer()].into_iter().flatten().min())
     }
 
     fn lease(
@@ -532,7 +539,8 @@ impl Queue {
         request: &LeaseRequest,
         now: Now,
     ) -> LeasedEvent {
-        // Consecutive terms never share a lease id, even if the clock goes back.
+        // Put the queue's term (ownership generation) in the low bits of the lease id, so that consecutive terms never
+        // share an id, even if the clock goes back.
         self.last_lease_id = Hlc(self.last_lease_id | (LEASE_TERM_MODULUS - 1)).tick(now.time).0
             | (self.term % LEASE_TERM_MODULUS);
         let (lease_id, expires_at) = (
@@ -577,16 +585,16 @@ impl Queue {
             || key.is_none_or(|key| self.key_order.active_event(key) == Some(position))
     }
 
-    /// Returns the next untried event, taking the lanes in turn. Sets `next_at` to the time at which a delayed event is
-    /// due.
+    /// Returns the next event that has never been leased, visiting the lanes round-robin. Sets `next_due_at` to the
+    /// time at which a delayed event is due.
     fn next_untried(
         &mut self,
         lanes: &LaneFilter,
         now: Now,
-        next_at: &mut Option<Instant>,
+        next_due_at: &mut Option<Instant>,
     ) -> Option<UntriedEvent> {
         if self.settings.ordered_by_key {
-            return self.next_in_order(lanes, now, next_at);
+            return self.next_in_order(lanes, now, next_due_at);
         }
         for _ in 0..self.buffered_lanes.len() {
             let later_lanes = (Bound::Excluded(self.last_served_lane), Bound::Unbounded);
@@ -594,7 +602,7 @@ impl Queue {
                 *self.buffered_lanes.range(later_lanes).next().or_else(|| self.buffered_lanes.first())?;
             self.last_served_lane = lane;
             if lanes.matches(lane)
-                && let Admission::Ready(untried) = self.admit(lane, now, next_at)
+                && let Admission::Ready(untried) = self.admit(lane, now, next_due_at)
             {
                 return Some(untried);
             }
@@ -603,17 +611,17 @@ impl Queue {
     }
 
     /// Takes a lane's next event out of the buffer, unless it has to wait.
-    fn admit(&mut self, lane: Lane, now: Now, next_at: &mut Option<Instant>) -> Admission {
+    fn admit(&mut self, lane: Lane, now: Now, next_due_at: &mut Option<Instant>) -> Admission {
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return Admission::Stalled };
         let Some(first_event) = lane_state.buffer.front() else { return Admission::Stalled };
         let position = EventPosition { lane, offset: Offset(first_event.event.offset) };
-        if !lane_state.progress.is_in_window(position.offset) {
+        if !lane_state.progress.is_in_bitmap_range(position.offset) {
             return Admission::Stalled;
         }
         let due_at = lane_state.arrivals.waiting_since(position.offset, first_event.hlc, now)
             + self.settings.delivery_delay;
         if due_at > now.instant {
-            *next_at = Some(next_at.map_or(due_at, |earliest| earliest.min(due_at)));
+            *next_due_at = Some(next_due_at.map_or(due_at, |earliest| earliest.min(due_at)));
             return Admission::Stalled;
         }
         let key = key_hash(first_event.event.key.as_ref());
@@ -649,14 +657,14 @@ impl Queue {
             self.unblocked_events.push(position);
         } else if !self.jobs.set_enqueued(&position, true) {
             let is_suspect = self.jobs.get(&position).is_some_and(|job| self.is_suspect(&job));
-            if is_suspect { self.suspects.push(position) } else { self.retries.push(position) }
+            if is_suspect { self.crash_suspects.push(position) } else { self.retries.push(position) }
         }
     }
 
     /// Rebuilds the per-key order and the lists of events that can be leased.
     fn rebuild_order(&mut self) {
         self.key_order.clear();
-        (self.retries, self.unblocked_events, self.suspects) = Default::default();
+        (self.retries, self.unblocked_events, self.crash_suspects) = Default::default();
         self.jobs.clear_enqueued();
         let is_ordered = self.settings.ordered_by_key;
         let mut available = Vec::new();

@@ -73,7 +73,7 @@ impl Queue {
         for _ in 0..MAX_EXPIRIES_PER_TICK {
             let Some(position) = self.jobs.next_due() else { break };
             has_expired = true;
-            let was_shared = self.jobs.has_shared_worker(&position);
+            let had_shared_worker = self.jobs.has_shared_worker(&position);
             let was_last_try = self.jobs.update_in_memory(&position, |job, strings| {
                 let JobState::Leased { worker, .. } = job.state else {
                     job.state = JobState::Waiting;
@@ -85,7 +85,7 @@ impl Queue {
             });
             if was_last_try != Some(true) {
                 self.enqueue(position);
-            } else if was_shared && max_tries > 1 {
+            } else if had_shared_worker && max_tries > 1 {
                 // Another job may have crashed the worker, so repeat this job's last try on a worker with no other
                 // jobs.
                 self.jobs.update(&position, |job, _| job.tries -= 1);

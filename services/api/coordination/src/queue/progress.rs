@@ -31,15 +31,15 @@ struct SkippedRange {
 /// The settled offsets of one lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LaneProgress {
-    floor: Offset,
-    /// Bitmaps of settled events by chunk number, starting at the floor's chunk.
+    settled_below: Offset,
+    /// Bitmaps of settled (finished) events by chunk number, starting at the chunk that contains `settled_below`.
     chunks: BTreeMap<u64, Bitmap>,
     /// Number of set bits in `chunks`.
     settled_count: u64,
-    /// Disjoint ranges of skipped or lost offsets above the floor, keyed by first offset. Not stored, because rereading
-    /// the lane finds them again.
+    /// Disjoint ranges of skipped or lost offsets above `settled_below`, keyed by first offset. Not stored, because
+    /// rereading the lane finds them again.
     skipped_ranges: BTreeMap<u64, SkippedRange>,
-    /// Number of lost offsets in `skipped_ranges`. They move to `losses` when the floor passes them.
+    /// Number of lost offsets in `skipped_ranges`. They move to `losses` once all earlier offsets are settled.
     pending_losses: u64,
     losses: Losses,
     /// Chunks that must be written to the log.
@@ -48,8 +48,8 @@ pub struct LaneProgress {
 
 impl LaneProgress {
     /// Creates a state in which exactly the offsets below `floor` are settled.
-    pub fn new(floor: Offset) -> Self {
-        Self { floor, ..Self::default() }
+    pub fn new(settled_below: Offset) -> Self {
+        Self { settled_below, ..Self::default() }
     }
 
     /// Restores the state from stored chunks, as returned by [`LaneProgress::take_dirty_chunks`].
@@ -67,25 +67,27 @@ impl LaneProgress {
             progress.settled_count += count_ones(&bits[..]);
             progress.chunks.insert(chunk, bits);
         }
-        progress.advance_floor();
+        progress.advance_settled_below();
         progress
     }
 
     /// Returns the offset below which all events are settled.
-    pub fn floor(&self) -> Offset {
-        self.floor
+    pub fn settled_below(&self) -> Offset {
+        self.settled_below
     }
 
     /// Whether the offset is close enough to the lane's oldest unsettled event to be settled out of order.
-    pub fn is_in_window(&self, offset: Offset) -> bool {
-        offset.0 / EVENTS_PER_CHUNK < self.floor.0 / EVENTS_PER_CHUNK + MAX_CHUNKS_PER_LANE
+    pub fn is_in_bitmap_range(&self, offset: Offset) -> bool {
+        offset.0 / EVENTS_PER_CHUNK < self.settled_below.0 / EVENTS_PER_CHUNK + MAX_CHUNKS_PER_LANE
     }
 
     pub fn is_settled(&self, offset: Offset) -> bool {
-        offset < self.floor || self.is_set(offset.0) || self.skipped_range_at(offset.0).is_some()
+        offset < self.settled_below
+            || self.has_settled_bit(offset.0)
+            || self.skipped_range_at(offset.0).is_some()
     }
 
-    fn is_set(&self, offset: u64) -> bool {
+    fn has_settled_bit(&self, offset: u64) -> bool {
         let bit = (offset % EVENTS_PER_CHUNK) as usize;
         self.chunks
             .get(&(offset / EVENTS_PER_CHUNK))
@@ -110,7 +112,7 @@ impl LaneProgress {
         bits[bit / 64] |= 1 << (bit % 64);
         self.settled_count += 1;
         self.dirty_chunks.insert(chunk);
-        self.advance_floor();
+        self.advance_settled_below();
     }
 
     /// Skips the offsets in `first..next`, which hold no events for workers.
@@ -126,44 +128,44 @@ impl LaneProgress {
     /// Records the loss of a redriven event, which the lane already counts as settled.
     pub fn mark_settled_lost(&mut self, offset: Offset) {
         self.losses.add(offset.0, offset.0 + 1);
-        self.dirty_chunks.insert(self.floor.0 / EVENTS_PER_CHUNK);
+        self.dirty_chunks.insert(self.settled_below.0 / EVENTS_PER_CHUNK);
     }
 
     fn skip(&mut self, first: Offset, end_offset: Offset, is_lost: bool) {
         if first >= end_offset {
             return;
         }
-        let floor = self.floor;
+        let floor = self.settled_below;
         for (first, end_offset) in self.unsettled_ranges(first, end_offset) {
             self.skipped_ranges.insert(first, SkippedRange { end_offset, is_lost });
             self.pending_losses += if is_lost { end_offset - first } else { 0 };
         }
-        self.advance_floor();
-        if self.floor > floor {
-            self.dirty_chunks.insert(self.floor.0 / EVENTS_PER_CHUNK);
+        self.advance_settled_below();
+        if self.settled_below > floor {
+            self.dirty_chunks.insert(self.settled_below.0 / EVENTS_PER_CHUNK);
         }
     }
 
     /// Returns the ranges of unsettled offsets in `first..next`.
     pub fn unsettled_ranges(&self, first: Offset, next: Offset) -> Vec<(u64, u64)> {
-        let (mut offset, mut unsettled_runs) = (first.max(self.floor).0, Vec::<(u64, u64)>::new());
+        let (mut offset, mut unsettled_runs) = (first.max(self.settled_below).0, Vec::<(u64, u64)>::new());
         while offset < next.0 {
             if let Some(skipped) = self.skipped_range_at(offset) {
                 offset = skipped.end_offset;
                 continue;
             }
-            let limit =
+            let next_skipped_offset =
                 self.skipped_ranges.range(offset..).next().map_or(next.0, |(first, _)| next.0.min(*first));
-            let end = match self.chunks.range(offset / EVENTS_PER_CHUNK..).next() {
-                Some((chunk, _)) => (chunk * EVENTS_PER_CHUNK).max(offset + 1).min(limit),
-                None => limit,
+            let run_end = match self.chunks.range(offset / EVENTS_PER_CHUNK..).next() {
+                Some((chunk, _)) => (chunk * EVENTS_PER_CHUNK).max(offset + 1).min(next_skipped_offset),
+                None => next_skipped_offset,
             };
             match unsettled_runs.last_mut() {
-                _ if self.is_set(offset) => {}
-                Some(last) if last.1 == offset => last.1 = end,
-                _ => unsettled_runs.push((offset, end)),
+                _ if self.has_settled_bit(offset) => {}
+                Some(last) if last.1 == offset => last.1 = run_end,
+                _ => unsettled_runs.push((offset, run_end)),
             }
-            offset = end;
+            offset = run_end;
         }
         unsettled_runs
     }
@@ -172,27 +174,29 @@ impl LaneProgress {
         self.losses.count() + self.pending_losses
     }
 
-    /// Whether a settled event was lost.
+    /// Returns whether the event was deleted before a worker handled it: certainly, possibly, or `None` if it was not.
     pub fn loss(&self, offset: Offset) -> Option<Loss> {
-        let pending = self.skipped_range_at(offset.0).filter(|skipped| skipped.is_lost);
-        pending.map(|_| Loss::Certain).or_else(|| self.losses.find(offset.0))
+        let pending_loss = self.skipped_range_at(offset.0).filter(|skipped| skipped.is_lost);
+        pending_loss.map(|_| Loss::Certain).or_else(|| self.losses.find(offset.0))
     }
 
-    /// Returns the record of lost events that is written to the log. Excludes losses above the floor.
+    /// Returns the record of lost events that is written to the log. Excludes losses after the lane's oldest unsettled
+    /// event.
     pub fn losses(&self) -> &Losses {
         &self.losses
     }
 
-    /// Returns the number of settled events at or above both the floor and `first`.
+    /// Returns the number of settled (finished) events at or above `first`, counting only those after the lane's oldest
+    /// unsettled event.
     pub fn settled_count_from(&self, first: Offset) -> u64 {
-        let first = first.max(self.floor).0;
+        let first = first.max(self.settled_below).0;
         let (chunk, bit) = (first / EVENTS_PER_CHUNK, (first % EVENTS_PER_CHUNK) as usize);
         let in_earlier_chunks: u64 = self.chunks.range(..chunk).map(|(_, bits)| count_ones(&bits[..])).sum();
-        let before_first = self.chunks.get(&chunk).map_or(0, |bits| {
+        let settled_in_same_chunk = self.chunks.get(&chunk).map_or(0, |bits| {
             let (words, rest) = (bit / 64, bit % 64);
             count_ones(&bits[..words]) + count_ones(&[bits[words] & !(u64::MAX << rest)])
         });
-        self.settled_count - in_earlier_chunks - before_first
+        self.settled_count - in_earlier_chunks - settled_in_same_chunk
     }
 
     /// Returns the estimated memory use in bytes.
@@ -221,15 +225,15 @@ impl LaneProgress {
 
     /// Marks all chunks for writing to the log.
     pub fn mark_all_dirty(&mut self) {
-        self.dirty_chunks.insert(self.floor.0 / EVENTS_PER_CHUNK);
+        self.dirty_chunks.insert(self.settled_below.0 / EVENTS_PER_CHUNK);
         self.dirty_chunks.extend(self.chunks.keys());
     }
 
-    fn advance_floor(&mut self) {
+    fn advance_settled_below(&mut self) {
         loop {
-            let floor = self.floor.0;
+            let floor = self.settled_below.0;
             if let Some(SkippedRange { end_offset, is_lost }) = self.skipped_ranges.remove(&floor) {
-                self.floor = Offset(end_offset);
+                self.settled_below = Offset(end_offset);
                 if is_lost {
                     self.pending_losses -= end_offset - floor;
                     self.losses.add(floor, end_offset);
@@ -241,9 +245,9 @@ impl LaneProgress {
             if unset_bit == bit {
                 break;
             }
-            self.floor = Offset(chunk * EVENTS_PER_CHUNK + unset_bit as u64);
+            self.settled_below = Offset(chunk * EVENTS_PER_CHUNK + unset_bit as u64);
         }
-        let floor_chunk = self.floor.0 / EVENTS_PER_CHUNK;
+        let floor_chunk = self.settled_below.0 / EVENTS_PER_CHUNK;
         while let Some(entry) = self.chunks.first_entry().filter(|entry| *entry.key() < floor_chunk) {
             self.settled_count -= count_ones(&entry.remove()[..]);
         }
@@ -256,16 +260,16 @@ fn count_ones(words: &[u64]) -> u64 {
 
 /// Returns the index of the first zero bit at or after `from`, or [`EVENTS_PER_CHUNK`] if there is none.
 fn first_unset_bit(bits: &[u64; CHUNK_WORDS], from: usize) -> usize {
-    let mut word = from / 64;
-    let mut unset_bit = !bits[word] & (u64::MAX << (from % 64));
+    let mut word_index = from / 64;
+    let mut unset_bit = !bits[word_index] & (u64::MAX << (from % 64));
     while unset_bit == 0 {
-        word += 1;
-        if word == CHUNK_WORDS {
+        word_index += 1;
+        if word_index == CHUNK_WORDS {
             return EVENTS_PER_CHUNK as usize;
         }
-        unset_bit = !bits[word];
+        unset_bit = !bits[word_index];
     }
-    word * 64 + unset_bit.trailing_zeros() as usize
+    word_index * 64 + unset_bit.trailing_zeros() as usize
 }
 
 #[cfg(test)]
@@ -283,13 +287,13 @@ mod tests {
     #[test]
     fn floor_advances_over_settled_offsets() {
         let mut progress = progress_with(10, [11, 12, 14]);
-        assert_eq!((progress.floor(), progress.settled_count_from(Offset::ZERO)), (Offset(10), 3));
+        assert_eq!((progress.settled_below(), progress.settled_count_from(Offset::ZERO)), (Offset(10), 3));
         progress.settle(Offset(10));
-        assert_eq!((progress.floor(), progress.settled_count_from(Offset::ZERO)), (Offset(13), 1));
+        assert_eq!((progress.settled_below(), progress.settled_count_from(Offset::ZERO)), (Offset(13), 1));
         assert!(progress.is_settled(Offset(14)) && !progress.is_settled(Offset(13)));
         let fully_settled = progress_with(0, (1..3 * EVENTS_PER_CHUNK).chain([0]));
         assert_eq!(
-            (fully_settled.floor(), fully_settled.settled_count_from(Offset::ZERO)),
+            (fully_settled.settled_below(), fully_settled.settled_count_from(Offset::ZERO)),
             (Offset(3 * EVENTS_PER_CHUNK), 0)
         );
         assert!(fully_settled.chunks.is_empty(), "what is behind the floor takes no memory");
@@ -300,18 +304,18 @@ mod tests {
         let mut progress = progress_with(5, [5]);
         progress.mark_skipped(Offset(8), Offset(1_000_000));
         assert!(progress.is_settled(Offset(8)) && !progress.is_settled(Offset(1_000_000)));
-        assert_eq!(progress.floor(), Offset(6));
+        assert_eq!(progress.settled_below(), Offset(6));
         progress.settle(Offset(7));
         progress.settle(Offset(6));
-        assert_eq!(progress.floor(), Offset(1_000_000));
+        assert_eq!(progress.settled_below(), Offset(1_000_000));
     }
 
     #[test]
     fn limits_how_far_past_oldest_unsettled_event_offsets_can_settle() {
         let progress = LaneProgress::new(Offset(EVENTS_PER_CHUNK + 5));
-        assert!(progress.is_in_window(Offset((MAX_CHUNKS_PER_LANE + 1) * EVENTS_PER_CHUNK - 1)));
+        assert!(progress.is_in_bitmap_range(Offset((MAX_CHUNKS_PER_LANE + 1) * EVENTS_PER_CHUNK - 1)));
         assert!(
-            !progress.is_in_window(Offset((MAX_CHUNKS_PER_LANE + 1) * EVENTS_PER_CHUNK)),
+            !progress.is_in_bitmap_range(Offset((MAX_CHUNKS_PER_LANE + 1) * EVENTS_PER_CHUNK)),
             "its row is that of the floor"
         );
     }
@@ -324,12 +328,12 @@ mod tests {
                 progress.settle(Offset(offset));
                 for (chunk, bytes) in progress.take_dirty_chunks() {
                     rows.insert(chunk, bytes);
-                    floor = floor.max(progress.floor());
+                    floor = floor.max(progress.settled_below());
                 }
             }
-            prop_assert_eq!(floor, progress.floor(), "the last row that was written knows it");
+            prop_assert_eq!(floor, progress.settled_below(), "the last row that was written knows it");
             let restored = LaneProgress::restored(floor, Losses::default(), rows.iter().map(|(chunk, bytes)| (*chunk, &bytes[..])));
-            let above_floor = progress.floor().0..4 * EVENTS_PER_CHUNK;
+            let above_floor = progress.settled_below().0..4 * EVENTS_PER_CHUNK;
             let settled = above_floor.filter(|offset| progress.is_settled(Offset(*offset))).count() as u64;
             prop_assert_eq!((restored.settled_count_from(Offset::ZERO), progress.settled_count_from(Offset::ZERO)), (settled, settled));
             for offset in 0..4 * EVENTS_PER_CHUNK {

@@ -114,10 +114,10 @@ fn dead_letter(queue: &mut Queue, stream: StreamId, end: u64) {
 
 /// Builds a redrive batch of consecutive dead letters in the only lane of `stream`.
 fn redrive_batch(stream: StreamId, from: u64, letters: &[Option<EventPosition>]) -> RedriveBatch {
-    let redriven = |position: &Option<EventPosition>| {
+    let to_redrive_entry = |position: &Option<EventPosition>| {
         position.map(|position| RedriveEntry { position, key: None, is_lost: false })
     };
-    let letters = (from + 1..).map(Offset).zip(letters.iter().map(redriven)).collect();
+    let letters = (from + 1..).map(Offset).zip(letters.iter().map(to_redrive_entry)).collect();
     RedriveBatch { lane: Lane { stream, ..lane(0) }, start_offset: Offset(from), letters }
 }
 
@@ -155,26 +155,26 @@ fn expired_lease_goes_to_next_worker() {
     let first_leases = lease_events(&mut queue, 2, time_at(start, 0));
     let (leased_none, next_at) = queue.lease_events(&lease_request("v", 1), time_at(start, 9_999));
     assert_eq!((leased_none, next_at), (vec![], Some(time_at(start, 10_000).instant)));
-    let extended = queue.settle(
+    let extend_result = queue.settle(
         first_leases[1].position,
         first_leases[1].lease_id,
         Outcome::Extend(Duration::from_secs(60)),
         time_at(start, 9_999),
     );
-    assert_eq!(extended, Ok(()));
+    assert_eq!(extend_result, Ok(()));
     let second_leases = lease_events(&mut queue, 2, time_at(start, 10_000));
     assert_eq!((positions(&second_leases), second_leases[0].tries), (vec![(0, 0)], 2));
-    let late = time_at(start, 10_001);
+    let after_expiry = time_at(start, 10_001);
     assert_eq!(
-        queue.settle(first_leases[0].position, first_leases[0].lease_id, Outcome::Done, late),
+        queue.settle(first_leases[0].position, first_leases[0].lease_id, Outcome::Done, after_expiry),
         Err(LeaseLost)
     );
     assert_eq!(
-        queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, late),
+        queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, after_expiry),
         Ok(())
     );
     assert_eq!(
-        queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, late),
+        queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, after_expiry),
         Err(LeaseLost)
     );
     assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(1));
@@ -213,19 +213,19 @@ fn retry_blocks_only_its_key() {
 fn dead_letters_once_after_max_tries_and_redrives() {
     let (mut queue, start) = (queue(false), Instant::now());
     feed_events(&mut queue, 0, 0, &["a", "b"]);
-    let mut time = 0;
+    let mut elapsed_ms = 0;
     for tries in 1..=3 {
-        let leased = lease_events(&mut queue, 1, time_at(start, time));
+        let leased = lease_events(&mut queue, 1, time_at(start, elapsed_ms));
         assert_eq!((positions(&leased), leased[0].tries), (vec![(0, 0)], tries));
         queue
-            .settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), time_at(start, time))
+            .settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), time_at(start, elapsed_ms))
             .unwrap();
-        time += 5;
+        elapsed_ms += 5;
     }
-    let rejected = lease_events(&mut queue, 2, time_at(start, time));
+    let rejected = lease_events(&mut queue, 2, time_at(start, elapsed_ms));
     assert_eq!(positions(&rejected), [(0, 1)]);
     let rejection = Outcome::Reject("no such customer".into());
-    queue.settle(rejected[0].position, rejected[0].lease_id, rejection, time_at(start, time)).unwrap();
+    queue.settle(rejected[0].position, rejected[0].lease_id, rejection, time_at(start, elapsed_ms)).unwrap();
     assert_eq!((counts(&queue).dead, queue.event_status(position(0, 0)).state()), (2, State::Dead));
 
     let (failed_jobs, None) = queue.pending_dead_letters(10).unwrap() else {
@@ -248,9 +248,9 @@ fn dead_letters_once_after_max_tries_and_redrives() {
         Some((failed_jobs, Some(batch.clone()))),
         "the same batch until it is known to be stored"
     );
-    let end = (Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(3));
-    queue.on_dead_letters_stored(&batch, end);
-    queue.on_dead_letters_stored(&batch, end);
+    let dead_letter_end = (Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(3));
+    queue.on_dead_letters_stored(&batch, dead_letter_end);
+    queue.on_dead_letters_stored(&batch, dead_letter_end);
     assert_eq!((queue.pending_dead_letters(10), queue.dead_letter_count(), queue.is_idle()), (None, 2, true));
     assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(2));
 
@@ -275,10 +275,12 @@ fn dead_letters_once_after_max_tries_and_redrives() {
         (queue.finish_redrive(&second_call_id), queue.dead_letter_count()),
         (RedriveResult { redriven: 0, already_deleted: 1 }, 0)
     );
-    let retried = lease_events(&mut queue, 9, time_at(start, time));
+    let retried = lease_events(&mut queue, 9, time_at(start, elapsed_ms));
     assert_eq!((positions(&retried), retried[0].tries), (vec![(0, 0)], 1));
-    queue.settle(retried[0].position, retried[0].lease_id, Outcome::Done, time_at(start, time)).unwrap();
-    assert!(queue.is_idle() && lease_events(&mut queue, 9, time_at(start, time + 99_999)).is_empty());
+    queue
+        .settle(retried[0].position, retried[0].lease_id, Outcome::Done, time_at(start, elapsed_ms))
+        .unwrap();
+    assert!(queue.is_idle() && lease_events(&mut queue, 9, time_at(start, elapsed_ms + 99_999)).is_empty());
 }
 
 #[test]
@@ -482,23 +484,23 @@ fn delay_is_unaffected_by_clock_skew() {
     // The origin region's clock is or was ahead, so its HLC times stand still.
     feed_events_at(&mut queue, 0, 1, hour_ms, time_at(start, 0));
     feed_events_at(&mut queue, 1, 1, hour_ms, time_at(start, 1_000));
-    let until = |queue: &Queue, offset, now| {
+    let delay_end_of = |queue: &Queue, offset, now| {
         queue.delayed_until(position(0, offset), Hlc::at(Timestamp(hour_ms)), now)
     };
-    assert_eq!(until(&queue, 0, time_at(start, 2_000)), Some(Timestamp(5_000)));
+    assert_eq!(delay_end_of(&queue, 0, time_at(start, 2_000)), Some(Timestamp(5_000)));
     assert_eq!(
         queue.lease_events(&lease_request("w", 9), time_at(start, 4_999)),
         (vec![], Some(time_at(start, 5_000).instant))
     );
-    assert_eq!(until(&queue, 0, time_at(start, 5_000)), None);
+    assert_eq!(delay_end_of(&queue, 0, time_at(start, 5_000)), None);
     assert_eq!(positions(&lease_events(&mut queue, 9, time_at(start, 5_000))), [(0, 0)]);
     // Now the coordinator's own clock jumps ahead as well.
-    let later = |millis| Now { time: Timestamp(9 * hour_ms), ..time_at(start, millis) };
+    let time_after_jump = |millis| Now { time: Timestamp(9 * hour_ms), ..time_at(start, millis) };
     assert_eq!(
-        queue.lease_events(&lease_request("w", 9), later(5_999)).1,
+        queue.lease_events(&lease_request("w", 9), time_after_jump(5_999)).1,
         Some(time_at(start, 6_000).instant)
     );
-    assert_eq!(positions(&lease_events(&mut queue, 9, later(6_000))), [(0, 1)]);
+    assert_eq!(positions(&lease_events(&mut queue, 9, time_after_jump(6_000))), [(0, 1)]);
 }
 
 #[test]

@@ -25,8 +25,8 @@ pub struct RedriveEntry {
 pub struct RedriveBatch {
     pub lane: Lane,
     pub start_offset: Offset,
-    /// For each event, the offset after it and its entry. The entry is `None` if the event is not a dead letter of this
-    /// queue.
+    /// For each event in the dead-letter stream: the offset after it, and its `RedriveEntry`, or `None` if the event is
+    /// not a dead letter of this queue.
     pub letters: Vec<(Offset, Option<RedriveEntry>)>,
 }
 
@@ -120,8 +120,8 @@ impl Queue {
         let (mut processed_letters, mut step) = (0, RedriveStep::Continue);
         for (next, letter) in letters {
             if let Some(RedriveEntry { position, key, is_lost }) = letter {
-                // Stop while the job is still marked failed, because its dead letter could never be redriven once the
-                // cursor had passed it.
+                // Stop at a dead letter whose job is still marked as failed. The job cannot be queued again yet, and
+                // advancing the cursor would skip its dead letter permanently.
                 if self.jobs.get(&position).is_some_and(|job| job.state == JobState::Failed) {
                     step = RedriveStep::RetryLater;
                     break;
@@ -143,7 +143,8 @@ impl Queue {
             cursor.set(lane.origin, lane.partition, next);
         }
         let stream_record = self.dead_letters.stream_mut(lane.stream);
-        // Zero the count at the end of the stream, because dead letters deleted by retention were never subtracted.
+        // Reset the dead-letter count to zero at the end of the stream, because the count still includes dead letters
+        // that retention has deleted.
         let is_empty = stream_record.end_cursor.lanes().next().is_some()
             && cursor.has_reached(&stream_record.end_cursor);
         stream_record.count =
@@ -156,8 +157,8 @@ impl Queue {
 
     /// Records a dead job as lost, because neither the stream nor its dead letter has the content.
     fn mark_dead_job_lost(&mut self, position: EventPosition) {
-        let is_counted = self.loss(position) == Some(Loss::Certain);
-        if self.is_settled(position) && self.jobs.get(&position).is_none() && !is_counted {
+        let is_already_lost = self.loss(position) == Some(Loss::Certain);
+        if self.is_settled(position) && self.jobs.get(&position).is_none() && !is_already_lost {
             self.update_lane(position.lane, |lane_state| {
                 lane_state.progress.mark_settled_lost(position.offset)
             });

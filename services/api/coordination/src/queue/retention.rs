@@ -17,8 +17,8 @@ impl Queue {
             return;
         }
         let read_offset = self.lane_state_mut(lane).next_read_offset;
-        // Existing jobs do not count as lost yet, because a worker may still finish them. Otherwise they are abandoned
-        // at their next try.
+        // A deleted event that already has a job does not count as lost yet, because a worker may still finish it. If
+        // none does, the job is abandoned at its next try.
         let job_offsets: Vec<Offset> =
             self.jobs.range(lane, read_offset, next).map(|(offset, _)| offset).collect();
         self.update_lane(lane, |lane_state| {
@@ -46,7 +46,8 @@ impl Queue {
     /// Records the first offset of a lane that any reachable region still has, and the first that was not trimmed.
     pub fn set_retained(&mut self, lane: Lane, first_retained: Offset, first_untrimmed: Offset) {
         let lane_state = self.lane_state_mut(lane);
-        (lane_state.retained, lane_state.untrimmed) = (first_retained.max(first_untrimmed), first_untrimmed);
+        (lane_state.first_retained_offset, lane_state.first_untrimmed_offset) =
+            (first_retained.max(first_untrimmed), first_untrimmed);
     }
 
     /// Skips the offsets in `first..next`, which hold only transaction markers and aborted events. Has no effect unless
@@ -57,22 +58,23 @@ impl Queue {
         }
     }
 
-    /// Like [`Queue::cursor`], but past lost events that the reader has not met yet.
+    /// Like [`Queue::cursor`], but also skips deleted events that the queue's reader has not reached yet.
     pub fn next_offsets(&self) -> Cursor {
         let mut cursor = self.cursor();
         for (lane, lane_state) in &self.lanes {
-            let next = self.surviving_offsets(*lane, lane_state).fold(lane_state.retained, Offset::min);
-            cursor.set(lane.origin, lane.partition, next.max(lane_state.progress.floor()));
+            let next =
+                self.surviving_offsets(*lane, lane_state).fold(lane_state.first_retained_offset, Offset::min);
+            cursor.set(lane.origin, lane.partition, next.max(lane_state.progress.settled_below()));
         }
         cursor
     }
 
     /// Number of events that were dropped before they were handled. It includes any unread markers and aborted events among them.
     pub(super) fn dropped_count(&self) -> u64 {
-        let lane_losses = |(lane, lane_state): (&Lane, &LaneState)| {
+        let count_lane_losses = |(lane, lane_state): (&Lane, &LaneState)| {
             lane_state.progress.lost_count() + self.unread_losses(*lane, lane_state)
         };
-        self.lanes.iter().map(lane_losses).sum()
+        self.lanes.iter().map(count_lane_losses).sum()
     }
 
     pub(super) fn loss(&self, position: EventPosition) -> Option<Loss> {
@@ -83,20 +85,20 @@ impl Queue {
                 return lane_state.progress.loss(position.offset);
             }
             None => {
-                let buffered = lane_state
+                let buffer_index = lane_state
                     .buffer
                     .binary_search_by_key(&position.offset.0, |content| content.event.offset);
                 let is_blocked =
                     self.blocked_events.get(&position).is_some_and(|blocked| blocked.content.is_some());
-                position.offset < lane_state.untrimmed || !(buffered.is_ok() || is_blocked)
+                position.offset < lane_state.first_untrimmed_offset || !(buffer_index.is_ok() || is_blocked)
             }
         };
-        (is_lost && position.offset < lane_state.retained).then_some(Loss::Certain)
+        (is_lost && position.offset < lane_state.first_retained_offset).then_some(Loss::Certain)
     }
 
     /// Counts the unsettled offsets for which [`Queue::loss`] reports a loss.
     fn unread_losses(&self, lane: Lane, lane_state: &LaneState) -> u64 {
-        let (floor, retained) = (lane_state.progress.floor(), lane_state.retained);
+        let (floor, retained) = (lane_state.progress.settled_below(), lane_state.first_retained_offset);
         if retained <= floor {
             return 0;
         }
@@ -109,19 +111,22 @@ impl Queue {
         unsettled_count.saturating_sub(self.surviving_offsets(lane, lane_state).count() as u64)
     }
 
-    /// The unsettled offsets that the stream has dropped, but that a worker can still finish.
+    /// Returns the offsets of unfinished events that the stream has deleted but that a worker can still finish.
     fn surviving_offsets(&self, lane: Lane, lane_state: &LaneState) -> impl Iterator<Item = Offset> {
-        let (floor, retained) = (lane_state.progress.floor(), lane_state.retained);
+        let (floor, retained) = (lane_state.progress.settled_below(), lane_state.first_retained_offset);
         let claimed_jobs = self
             .jobs
             .range(lane, floor, retained)
             .filter(|(_, job)| !job.is_redriven && is_leased_or_failed(job));
         // Events in memory are still delivered, unless they were trimmed.
-        let deliverable_offsets = lane_state.untrimmed..retained;
+        let deliverable_offsets = lane_state.first_untrimmed_offset..retained;
         let buffered = lane_state.buffer.iter().map(|content| Offset(content.event.offset));
         let buffered = buffered.filter(move |offset| deliverable_offsets.contains(offset));
         let blocked = self.blocked_events.range(
-            EventPosition { lane, offset: lane_state.untrimmed }..EventPosition { lane, offset: retained },
+            EventPosition { lane, offset: lane_state.first_untrimmed_offset }..EventPosition {
+                lane,
+                offset: retained,
+            },
         );
         let blocked =
             blocked.filter(|(_, blocked)| blocked.content.is_some()).map(|(position, _)| position.offset);

@@ -13,12 +13,12 @@ fn gap_counts_unhandled_events_as_lost_once() {
     let leased = lease_events(&mut queue, 2, now);
     queue.settle(leased[1].position, leased[1].lease_id, Outcome::Done, now).unwrap();
     let mut log = BTreeMap::new();
-    let mut restart = |queue: &mut Queue| {
+    let mut persist_and_reload = |queue: &mut Queue| {
         log.extend(queue.take_rows(&queue_id()).into_iter().map(|row| (row.key.clone(), row)));
         *queue = restore_from_rows(queue, &log.values().cloned().collect::<Vec<StateRow>>(), now);
     };
     for _ in 0..2 {
-        restart(&mut queue);
+        persist_and_reload(&mut queue);
         queue.on_gap(lane(0), Offset(4));
         assert_eq!(counts(&queue).dropped, 2);
         assert_eq!(
@@ -27,7 +27,7 @@ fn gap_counts_unhandled_events_as_lost_once() {
         );
     }
     queue.abandon(leased[0].position, leased[0].lease_id);
-    restart(&mut queue);
+    persist_and_reload(&mut queue);
     queue.on_gap(lane(0), Offset(4));
     assert_eq!(counts(&queue).dropped, 3);
     assert_eq!(event_states(&queue, 4), [State::Lost, State::Done, State::Lost, State::Lost]);
@@ -69,8 +69,8 @@ fn dead_job_without_content_is_lost() {
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
     // After another region takes the queue over, one job can have two dead letters.
     let mut letters = redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)); 2]);
-    for (_, letter) in &mut letters.letters {
-        letter.as_mut().unwrap().is_lost = true;
+    for (_, dead_letter_at) in &mut letters.letters {
+        dead_letter_at.as_mut().unwrap().is_lost = true;
     }
     queue.redrive(letters, 9, &Bytes::from("call")).unwrap();
     let rows = queue.take_rows(&queue_id());
@@ -79,7 +79,7 @@ fn dead_job_without_content_is_lost() {
 }
 
 #[test]
-fn hidden_offsets_are_skipped_only_at_the_read_position() {
+fn aborted_offsets_are_skipped_only_at_the_read_position() {
     let mut queue = queue(false);
     queue.skip_hidden(lane(0), Offset(0), Offset(2));
     queue.skip_hidden(lane(0), Offset(3), Offset(4));
@@ -108,18 +108,19 @@ fn reset_makes_replayed_dead_letters_obsolete() {
         cursor.set(lane(0).origin, Partition(0), Offset(offset));
         cursor
     };
-    let letter = |offset| EventPosition {
+    let dead_letter_at = |offset| EventPosition {
         lane: Lane { stream: DEAD_LETTER_STREAM, ..lane(0) },
         offset: Offset(offset),
     };
     let obsolete_flags = |queue: &Queue| {
-        [0, 1, 2]
-            .map(|at| queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(letter(at), position(0, at)))
+        [0, 1, 2].map(|at| {
+            queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(dead_letter_at(at), position(0, at))
+        })
     };
     let mut queue = queue.reset_to(1, cursor(1));
     assert_eq!(obsolete_flags(&queue), [false, true, true]);
     assert!(
-        !queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(letter(3), position(0, 1)),
+        !queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(dead_letter_at(3), position(0, 1)),
         "a later letter of the same event counts"
     );
 

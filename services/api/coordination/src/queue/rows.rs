@@ -15,7 +15,7 @@ use meridian_wire::{Message as _, v1};
 use v1::stored_job::State;
 
 use super::dead_letters::{
-    DeadLetterBatch, DeadLetterStream, DeadLetters, RedriveCall, RedriveResult, Replay,
+    DeadLetterBatch, DeadLetterStream, DeadLetters, QueueReplay, RedriveCall, RedriveResult,
 };
 use super::jobs::{EventPosition, Job, JobState, KeyHash};
 use super::losses::Losses;
@@ -36,7 +36,7 @@ impl Queue {
         let (term, mut rows) = (self.term, Vec::new());
         for lane in std::mem::take(&mut self.dirty_lanes) {
             let Some(lane_state) = self.lanes.get_mut(&lane) else { continue };
-            let floor = lane_state.progress.floor().0;
+            let floor = lane_state.progress.settled_below().0;
             for (chunk, settled) in lane_state.progress.take_dirty_chunks() {
                 let mut key = id.settled_prefix();
                 key.extend_from_slice(&lane.partition.0.to_be_bytes());
@@ -74,7 +74,8 @@ impl Queue {
 
     /// Makes this region continue a queue loaded from another region's rows, under a new `term` (ownership generation).
     pub fn take_over(&mut self, term: u64) {
-        // A producer's sequences are per region, so the last batch of dead letters cannot be continued here.
+        // Forget the last batch of dead letters. It cannot be retried in this region, because producer sequence
+        // numbers are per region.
         (self.term, self.dead_letters.last_batch) = (term, None);
         self.mark_all_dirty();
     }
@@ -90,7 +91,7 @@ impl Queue {
         for (lane, offsets) in completed_ranges {
             self.update_lane(*lane, |lane_state| {
                 for offset in offsets.clone().map(Offset) {
-                    if lane_state.progress.is_in_window(offset) {
+                    if lane_state.progress.is_in_bitmap_range(offset) {
                         lane_state.progress.settle(offset);
                     } else {
                         unsettleable_count += 1;
@@ -102,7 +103,7 @@ impl Queue {
         for (position, stored) in jobs {
             let mut is_in_window = false;
             self.update_lane(position.lane, |lane_state| {
-                is_in_window = lane_state.progress.is_in_window(position.offset)
+                is_in_window = lane_state.progress.is_in_bitmap_range(position.offset)
             });
             let mut job = Job::new(stored.key.map(KeyHash::new));
             job.is_redriven = self.is_settled(*position);
@@ -128,7 +129,7 @@ impl Queue {
     }
 
     fn encode_job(&self, position: EventPosition, job: &Job) -> v1::StoredJob {
-        let letter = self.redriven_from(position);
+        let dead_letter_position = self.redriven_from(position);
         let (state, until, worker) = match job.state {
             JobState::Waiting => (State::Waiting, None, StringId::default()),
             JobState::Leased { worker, until } => (State::Leased, Some(until), worker),
@@ -142,14 +143,15 @@ impl Queue {
             offset: position.offset.0,
             state: state.into(),
             until_ms: until.map_or(0, |until| self.jobs.clock.wall_time(until).0),
-            worker: self.jobs.text(worker).to_owned(),
+            worker: self.jobs.resolve_string(worker).to_owned(),
             tries: job.tries.into(),
             number: job.lease_id,
             key: job.key.map(KeyHash::get),
-            reason: self.jobs.text(job.reason).to_owned(),
+            reason: self.jobs.resolve_string(job.reason).to_owned(),
             again: job.is_redriven,
-            letter_lane: letter.map(|letter| letter.lane.into()),
-            letter_offset: letter.map_or(0, |letter| letter.offset.0),
+            letter_lane: dead_letter_position.map(|dead_letter_position| dead_letter_position.lane.into()),
+            letter_offset: dead_letter_position
+                .map_or(0, |dead_letter_position| dead_letter_position.offset.0),
         }
     }
 }
@@ -163,7 +165,8 @@ pub struct QueueLoader {
     /// The key prefixes of the queue's rows, in ascending order.
     pub key_prefixes: [Vec<u8>; 3],
     now: Now,
-    /// Each lane's floor and settled chunks, buffered until all have been loaded.
+    /// For each lane, the offset below which all events are settled and the bitmaps of later settled events. Buffered
+    /// until all have been loaded.
     settled_chunks: BTreeMap<Lane, (u64, Vec<v1::StoredSettled>)>,
 }
 
@@ -272,7 +275,7 @@ impl DeadLetters {
             offset: position.offset.0,
             number: *lease_id,
         };
-        let replay = |replay: &Replay| v1::StoredReplay {
+        let replay = |replay: &QueueReplay| v1::StoredReplay {
             letters_end: replay.letters_end.to_bytes().into(),
             from: replay.replay_start.to_bytes().into(),
             to: replay.replay_end.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
@@ -304,7 +307,7 @@ impl DeadLetters {
 
     fn from_stored(id: &GroupId, stored: &v1::StoredLetters) -> Self {
         let replay = |replay: &v1::StoredReplay| {
-            Some(Replay {
+            Some(QueueReplay {
                 letters_end: Cursor::from_bytes(&replay.letters_end).ok()?,
                 replay_start: Cursor::from_bytes(&replay.from).ok()?,
                 replay_end: Cursor::from_bytes(&replay.to).ok(),

@@ -76,17 +76,20 @@ impl Simulation {
     }
 
     fn restart(&mut self) {
-        let row = |(key, value): (&Bytes, &Bytes)| StateRow { key: key.clone(), value: value.clone() };
-        let rows: Vec<_> = self.log.iter().map(row).collect();
+        let to_state_row =
+            |(key, value): (&Bytes, &Bytes)| StateRow { key: key.clone(), value: value.clone() };
+        let rows: Vec<_> = self.log.iter().map(to_state_row).collect();
         self.queue = restore_from_rows(&self.queue, &rows, self.now());
     }
 
     fn feed(&mut self, limit: usize) {
         for partition in 0..2 {
             let keys = self.lane_keys[partition as usize].clone();
-            let next = self.queue.read_cursor().next(lane(partition).origin, Partition(partition)).0;
-            let keys: Vec<&str> = keys.iter().skip(next as usize).take(limit).map(String::as_str).collect();
-            feed_events(&mut self.queue, partition, next, &keys);
+            let next_read_offset =
+                self.queue.read_cursor().next(lane(partition).origin, Partition(partition)).0;
+            let keys: Vec<&str> =
+                keys.iter().skip(next_read_offset as usize).take(limit).map(String::as_str).collect();
+            feed_events(&mut self.queue, partition, next_read_offset, &keys);
         }
     }
 
@@ -108,19 +111,25 @@ impl Simulation {
             if self.is_ordered_by_key && !self.key(position).is_empty() {
                 let key = self.key(position);
                 let has_same_key = |other: &EventPosition| self.key(*other) == key;
-                let concurrent = self
+                let same_key_lease = self
                     .active_leases
                     .iter()
                     .find(|(other, active)| has_same_key(other) && is_active(active));
-                assert!(concurrent.is_none(), "{position:?} and {concurrent:?} have the same key");
+                assert!(same_key_lease.is_none(), "{position:?} and {same_key_lease:?} have the same key");
                 for offset in 0..position.offset.0 {
-                    let earlier = EventPosition { offset: Offset(offset), ..position };
-                    let is_failed =
-                        self.queue.jobs.get(&earlier).is_some_and(|job| job.state == JobState::Failed);
-                    let is_finished = self.reported_done.contains(&earlier)
+                    let earlier_position = EventPosition { offset: Offset(offset), ..position };
+                    let is_failed = self
+                        .queue
+                        .jobs
+                        .get(&earlier_position)
+                        .is_some_and(|job| job.state == JobState::Failed);
+                    let is_finished = self.reported_done.contains(&earlier_position)
                         || is_failed
-                        || self.dead_letters.values().flatten().any(|dead| *dead == earlier);
-                    assert!(!has_same_key(&earlier) || is_finished, "{position:?} comes before {earlier:?}");
+                        || self.dead_letters.values().flatten().any(|dead| *dead == earlier_position);
+                    assert!(
+                        !has_same_key(&earlier_position) || is_finished,
+                        "{position:?} comes before {earlier_position:?}"
+                    );
                 }
             }
             self.issued_leases.push((position, lease_id));
@@ -208,8 +217,8 @@ impl Simulation {
             .map(Offset)
             .zip(self.pending_letters().into_iter().map(redriven))
             .collect();
-        let call = Bytes::from(format!("{} {start_offset}", self.time_ms));
-        assert!(self.queue.redrive(RedriveBatch { lane, start_offset, letters }, limit, &call).is_some());
+        let call_id = Bytes::from(format!("{} {start_offset}", self.time_ms));
+        assert!(self.queue.redrive(RedriveBatch { lane, start_offset, letters }, limit, &call_id).is_some());
         // A redrive is written in one frame, so a crash loses all of it or none.
         self.persist(crash.then_some(0));
     }
@@ -226,8 +235,9 @@ impl Simulation {
             self.is_ordered_by_key && queue.key_order.active_event(*key) != Some(*position)
         };
         assert_eq!(counts(queue).behind_keys, keys.filter(is_blocked).count() as u64);
-        let settled: usize = queue.lanes.values().map(|lane_state| lane_state.progress.memory_bytes()).sum();
-        let buffered: usize =
+        let settled_bytes: usize =
+            queue.lanes.values().map(|lane_state| lane_state.progress.memory_bytes()).sum();
+        let buffered_bytes: usize =
             queue.lanes.values().flat_map(|lane_state| &lane_state.buffer).map(EventContent::bytes).sum();
         let blocked: usize = queue
             .blocked_events
@@ -236,7 +246,7 @@ impl Simulation {
             .map(EventContent::bytes)
             .sum();
         let tracked_bytes = (queue.settled_bytes, queue.buffer_usage.bytes, queue.blocked_bytes);
-        assert_eq!(tracked_bytes, (settled, buffered, blocked));
+        assert_eq!(tracked_bytes, (settled_bytes, buffered_bytes, blocked));
     }
 
     /// Handles all remaining events, and asserts that none is lost.
@@ -258,21 +268,24 @@ impl Simulation {
                 break;
             }
         }
-        let mut dead = self.pending_letters();
-        let count = dead.len();
-        dead.sort_unstable();
-        dead.dedup();
-        assert_eq!(dead.len(), count, "a dead letter is there twice");
+        let mut dead_positions = self.pending_letters();
+        let dead_letter_count = dead_positions.len();
+        dead_positions.sort_unstable();
+        dead_positions.dedup();
+        assert_eq!(dead_positions.len(), dead_letter_count, "a dead letter is there twice");
         for partition in 0..2 {
             for offset in 0..self.lane_keys[partition as usize].len() as u64 {
                 let position = position(partition, offset);
                 assert!(
-                    self.reported_done.contains(&position) || dead.contains(&position),
+                    self.reported_done.contains(&position) || dead_positions.contains(&position),
                     "{position:?} is lost"
                 );
             }
         }
-        assert!(self.confirmed_done.iter().all(|done| !dead.contains(done)), "what is done is not dead");
+        assert!(
+            self.confirmed_done.iter().all(|done| !dead_positions.contains(done)),
+            "what is done is not dead"
+        );
     }
 }
 

@@ -21,7 +21,7 @@ impl Queue {
     pub fn cursor(&self) -> Cursor {
         let mut cursor = self.start.clone();
         for (lane, lane_state) in &self.lanes {
-            cursor.set(lane.origin, lane.partition, lane_state.progress.floor());
+            cursor.set(lane.origin, lane.partition, lane_state.progress.settled_below());
         }
         cursor
     }
@@ -31,7 +31,7 @@ impl Queue {
         let mut settled_counts = BTreeMap::new();
         for (lane, lane_state) in &self.lanes {
             *settled_counts.entry(lane.partition).or_default() +=
-                lane_state.progress.settled_count_from(lane_state.retained);
+                lane_state.progress.settled_count_from(lane_state.first_retained_offset);
         }
         settled_counts
     }
@@ -40,8 +40,8 @@ impl Queue {
     pub fn workers(&self) -> BTreeMap<Arc<str>, (u32, Instant)> {
         let mut workers_by_name: BTreeMap<Arc<str>, (u32, Instant)> = BTreeMap::new();
         for (worker, leases, last_seen) in self.jobs.workers() {
-            let entry = workers_by_name.entry(worker_name(worker).into()).or_insert((0, last_seen));
-            *entry = (entry.0 + leases, entry.1.max(last_seen));
+            let worker_totals = workers_by_name.entry(worker_name(worker).into()).or_insert((0, last_seen));
+            *worker_totals = (worker_totals.0 + leases, worker_totals.1.max(last_seen));
         }
         workers_by_name
     }
@@ -54,8 +54,8 @@ impl Queue {
     /// Returns the time since workers last used the queue. Returns zero if unknown, and while dead letters are pending,
     /// because a takeover by another region would publish them twice.
     pub fn idle_time(&self, now: Now) -> Duration {
-        let since = self.last_active.filter(|_| !self.has_failed_jobs());
-        since.map_or(Duration::ZERO, |since| now.instant.saturating_duration_since(since))
+        let idle_since = self.last_active.filter(|_| !self.has_failed_jobs());
+        idle_since.map_or(Duration::ZERO, |idle_since| now.instant.saturating_duration_since(idle_since))
     }
 
     /// Whether any jobs are waiting to be dead-lettered.
@@ -133,15 +133,16 @@ impl Queue {
     pub fn delayed_until(&self, position: EventPosition, stored_at: Hlc, now: Now) -> Option<Timestamp> {
         let no_arrivals = ArrivalTimes::default();
         let arrivals = self.lanes.get(&position.lane).map_or(&no_arrivals, |lane_state| &lane_state.arrivals);
-        let until = arrivals.waiting_since(position.offset, stored_at, now) + self.settings.delivery_delay;
-        let remaining = until.saturating_duration_since(now.instant);
-        (!remaining.is_zero()).then(|| Timestamp(now.time.0 + millis(remaining)))
+        let delay_end =
+            arrivals.waiting_since(position.offset, stored_at, now) + self.settings.delivery_delay;
+        let remaining_delay = delay_end.saturating_duration_since(now.instant);
+        (!remaining_delay.is_zero()).then(|| Timestamp(now.time.0 + millis(remaining_delay)))
     }
 
     fn job_status(&self, position: EventPosition, job: &Job) -> v1::GetQueuedEventResponse {
         let status = v1::GetQueuedEventResponse {
             tries: job.tries.into(),
-            reason: self.jobs.text(job.reason).to_owned(),
+            reason: self.jobs.resolve_string(job.reason).to_owned(),
             ..v1::GetQueuedEventResponse::default()
         };
         match job.state {
@@ -150,7 +151,7 @@ impl Queue {
             }
             JobState::Leased { worker, until } => v1::GetQueuedEventResponse {
                 state: State::Leased.into(),
-                worker: worker_name(self.jobs.text(worker)).to_owned(),
+                worker: worker_name(self.jobs.resolve_string(worker)).to_owned(),
                 until_ms: self.jobs.clock.wall_time(until).0,
                 ..status
             },

@@ -40,7 +40,7 @@ pub struct StringPool {
     entries: Vec<Option<PoolEntry>>,
     /// Ids that can be reused.
     free_ids: Vec<StringId>,
-    bytes: usize,
+    used_bytes: usize,
 }
 
 impl StringPool {
@@ -49,11 +49,11 @@ impl StringPool {
         if let Some(id) = self.ids.get(text) {
             return *id;
         }
-        let bytes = self.bytes + text.len() + ENTRY_OVERHEAD_BYTES;
+        let bytes = self.used_bytes + text.len() + ENTRY_OVERHEAD_BYTES;
         if text.is_empty() || bytes > MAX_POOL_BYTES {
             return StringId::default();
         }
-        self.bytes = bytes;
+        self.used_bytes = bytes;
         let text: Arc<str> = text.into();
         let entry = Some(PoolEntry { text: text.clone(), ref_count: 0 });
         let new_id = match self.free_ids.pop() {
@@ -97,13 +97,13 @@ impl StringPool {
         let removed_text = entry.text.clone();
         self.entries[id.0 as usize - 1] = None;
         self.free_ids.push(id);
-        self.bytes -= removed_text.len() + ENTRY_OVERHEAD_BYTES;
+        self.used_bytes -= removed_text.len() + ENTRY_OVERHEAD_BYTES;
         self.ids.remove(&removed_text);
     }
 
     /// Returns the estimated memory use in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.bytes
+        self.used_bytes
     }
 
     fn entry_mut(&mut self, id: StringId) -> Option<&mut PoolEntry> {

@@ -70,8 +70,10 @@ impl From<AuthError> for ApiError {
 /// Returns the API key in a call's metadata, if there is one.
 fn bearer_key(headers: &HeaderMap) -> Result<Option<ApiKey>, AuthError> {
     let Some(value) = headers.get(AUTHORIZATION) else { return Ok(None) };
-    let text = value.to_str().ok().and_then(|text| text.split_once(' '));
-    let key = text.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, key)| key.trim());
+    let scheme_and_token = value.to_str().ok().and_then(|scheme_and_token| scheme_and_token.split_once(' '));
+    let key = scheme_and_token
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+        .map(|(_, key)| key.trim());
     Ok(Some(key.ok_or(AuthError::NotBearer)?.parse()?))
 }
 
@@ -188,11 +190,11 @@ mod tests {
 
     #[test]
     fn parses_bearer_key_and_explains_errors() {
-        let parse =
+        let parse_header =
             |value: &str| bearer_key(&HeaderMap::from_iter([(AUTHORIZATION, value.parse().unwrap())]));
         let key = ApiKey::new(KeyId(7), [3; 32]).reveal();
         for scheme in ["Bearer", "bearer"] {
-            assert_eq!(parse(&format!("{scheme} {key}")).unwrap().map(|key| key.id()), Some(KeyId(7)));
+            assert_eq!(parse_header(&format!("{scheme} {key}")).unwrap().map(|key| key.id()), Some(KeyId(7)));
         }
         assert!(bearer_key(&HeaderMap::new()).unwrap().is_none());
         for (value, expected) in [
@@ -200,7 +202,7 @@ mod tests {
             ("Basic abc", "authorization: Bearer"),
             ("Bearer abc", "invalid API key"),
         ] {
-            let error = ApiError::from(parse(value).unwrap_err());
+            let error = ApiError::from(parse_header(value).unwrap_err());
             assert_eq!(error.reason, Reason::Unauthenticated);
             assert!(error.message.contains(expected) && !error.message.contains(&key), "{error}");
         }

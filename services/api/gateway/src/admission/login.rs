@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::HeaderMap;
-use meridian_access::{ApiKey, KeyAuthError, PrincipalName, Proof, Signature, StoredKey, redact_secrets};
+use meridian_access::{
+    ApiKey, KeyAuthError, PrincipalName, ScramProof, Signature, StoredKey, redact_secrets,
+};
 use meridian_metadata::catalog::Catalog;
 use meridian_types::Timestamp;
 use meridian_wire::ApiError;
@@ -38,7 +40,7 @@ impl Gateway {
     /// See [`Gateway::log_in`].
     pub fn log_in_with_proof(
         &self,
-        proof: &Proof,
+        proof: &ScramProof,
         remote_addr: SocketAddr,
     ) -> Result<(Arc<StoredKey>, Signature), ApiError> {
         let state = self.catalog().state();

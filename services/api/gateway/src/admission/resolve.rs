@@ -137,8 +137,8 @@ impl Gateway {
         }
     }
 
-    /// Looks up a stream once this node's catalog is known to have every acknowledged change. That needs no wait while
-    /// the node holds the catalog's read lease.
+    /// Looks up a stream after confirming that this node's catalog has every acknowledged change. The confirmation is
+    /// immediate while the node holds the catalog's read lease.
     pub(crate) async fn lookup_stream_confirmed(
         &self,
         stream: Option<&v1::StreamRef>,
@@ -152,8 +152,9 @@ impl Gateway {
         check_stream_id(&row, id).map(|()| (principal, row))
     }
 
-    /// Looks up a stream after a round trip to the catalog leader, for a client that has seen a newer catalog than this
-    /// node's. Another node can expose a change before it is acknowledged, so the read lease does not cover this case.
+    /// Looks up a stream after a round trip to the catalog leader. Used when a client has seen a newer catalog than
+    /// this node has. The catalog's read lease is not enough for that, because another node can expose a change before
+    /// the change is acknowledged.
     ///
     /// # Errors
     /// See [`Gateway::stream_with_id`].
@@ -232,13 +233,13 @@ impl Gateway {
         {
             let first_stray_offset = deletion
                 .first_stray_offset(extent.lane)
-                .map_or(extent.end, |first_stray_offset| first_stray_offset.max(extent.start));
+                .map_or(extent.end_offset, |first_stray_offset| first_stray_offset.max(extent.start_offset));
             cursor.set(extent.lane.origin, extent.lane.partition, first_stray_offset);
         }
         Ok(cursor)
     }
 
-    /// Returns a deleted stream whose deletion is not settled yet.
+    /// Returns a deleted stream whose deletion is still pending in the catalog.
     pub fn deleted_stream(&self, stream: StreamId) -> Result<Arc<StreamRow>, ApiError> {
         let state = self.catalog().state();
         state
@@ -260,7 +261,10 @@ impl Gateway {
             return Err(no_pending_deletion(stream));
         }
         if row.name != name {
-            let message = format!("the stream id and name do not match: the deleted stream with id {stream} was named {}, not {name}", row.name);
+            let message = format!(
+                "the stream id and name do not match: the deleted stream with id {stream} was named {}, not {name}",
+                row.name
+            );
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         Ok(row)
@@ -326,8 +330,7 @@ fn check_stream_id(row: &StreamRow, id: u64) -> Result<(), ApiError> {
     if id < row.id.0 {
         return Err(recreated_error(row, StreamId(id)));
     }
-    let message =
-        format!("stream {} does not have the requested id {id}; its id is {}", row.name, row.id);
+    let message = format!("stream {} does not have the requested id {id}; its id is {}", row.name, row.id);
     Err(ApiError::new(Reason::StreamNotFound, message))
 }
 

@@ -122,9 +122,10 @@ impl Gateway {
     {
         let Some(call_context) = self.call_context() else { return service(self).call(request) };
         let request_id = call_context.request_id();
-        let change = call_context.rpc_method.filter(|call| call.is_change && self.is_audit_enabled());
-        let response: ResponseFuture = match change {
-            // Drop the audit context, so that a rejection is recorded as the change's outcome and not as a denial.
+        let audited_method = call_context.rpc_method.filter(|call| call.is_change && self.is_audit_enabled());
+        let response: ResponseFuture = match audited_method {
+            // Call the service without the audit context. A rejection is then audited as the outcome of this change,
+            // instead of as a separate denied request.
             Some(call) => {
                 let mut service = service(self.with_call_context(None));
                 Box::pin(self.handle_change(call, request, move |request| service.call(request)))
@@ -214,9 +215,9 @@ impl Gateway {
             }
             RequestResource::Organisation(name) => self.authorize_org_owner(&state, name)?,
             RequestResource::Grant(resource) => {
-                let invalid =
+                let invalid_argument =
                     |error: ResourceError| ApiError::new(Reason::InvalidArgument, error.to_string());
-                self.authorize(&resource.parse::<Resource>().map_err(invalid)?)?;
+                self.authorize(&resource.parse::<Resource>().map_err(invalid_argument)?)?;
             }
         }
         Ok(summary)

@@ -29,7 +29,8 @@ const OUTCOME_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between checks for audit records that have not been published yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Time that each region gets to publish the records buffered in the catalog before the next region tries.
+/// Regions take turns to publish the audit records that are buffered in the catalog. Each region gets this long before
+/// the next one tries.
 const REGION_STAGGER_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of catalog-buffered records published in one batch.
 const MAX_BATCH_RECORDS: usize = 100;
@@ -69,7 +70,7 @@ impl Gateway {
             let id = format!("{:032x}", rand::random::<u128>());
             return AuditEvent { id, principal: Some(format!("node:{}", local_node.node)), ..event };
         };
-        let key = match self.caller() {
+        let api_key_id = match self.caller() {
             Caller::Authenticated(caller) => caller.key(),
             Caller::Internal | Caller::Anonymous(_) => None,
         };
@@ -77,7 +78,7 @@ impl Gateway {
         AuditEvent {
             id: call_context.audit_id(),
             principal: self.principal().map(ToString::to_string),
-            api_key: key.map(|id| id.to_string()),
+            api_key: api_key_id.map(|id| id.to_string()),
             from: call_context.remote_addr.map(|remote_addr| remote_addr.to_string()),
             call: call_context.rpc_method.map(|call| call.display_name()),
             request_id: request_id.and_then(|id| id.to_str().ok().map(str::to_owned)),

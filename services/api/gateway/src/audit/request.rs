@@ -43,8 +43,12 @@ pub(super) fn summarise(
     message: Bytes,
     context: AuditContext<'_>,
 ) -> Result<RequestSummary, ApiError> {
-    let not_audited =
-        || ApiError::new(Reason::Internal, format!("internal error: method {} is not configured for audit logging", call.display_name()));
+    let not_audited = || {
+        ApiError::new(
+            Reason::Internal,
+            format!("internal error: method {} is not configured for audit logging", call.display_name()),
+        )
+    };
     let mut summary = summarise_request(call.path, message.clone())?.ok_or_else(not_audited)?;
     add_computed_values(&mut summary, call, message, context)?;
     summary.target = truncate(&summary.target, MAX_TARGET_CHARS);
@@ -176,8 +180,8 @@ fn add_computed_values(
         "DeleteQuota" => set_tenant_quota_target(target, &decode::<v1::DeleteQuotaRequest>(message)?.tenant),
         // Record only a hash of the rate card, because the usage stream stores its full text.
         "PutRateCard" => {
-            let text = decode::<v1::PutRateCardRequest>(message)?.text;
-            details["blake3"] = blake3::hash(text.as_bytes()).to_string().into();
+            let rate_card_text = decode::<v1::PutRateCardRequest>(message)?.text;
+            details["blake3"] = blake3::hash(rate_card_text.as_bytes()).to_string().into();
         }
         "SealInvoices" => {
             let v1::SealInvoicesRequest { organisation, final_month, .. } = decode(message)?;
@@ -358,13 +362,16 @@ mod tests {
 
     #[test]
     fn records_key_owner_and_deleted_dependents() {
-        let billing = || "service:billing".parse::<PrincipalName>().unwrap();
+        let billing_principal = || "service:billing".parse::<PrincipalName>().unwrap();
         let id = KeyId(0xab);
-        let account =
-            ServiceAccountRow { name: billing(), description: String::new(), created_at: Timestamp(1) };
+        let account = ServiceAccountRow {
+            name: billing_principal(),
+            description: String::new(),
+            created_at: Timestamp(1),
+        };
         let key = StoredKey {
             id,
-            principal: billing(),
+            principal: billing_principal(),
             hash: ApiKey::new(id, [1; 32]).hash(),
             scram: None,
             created_at: Timestamp(1),
@@ -382,10 +389,11 @@ mod tests {
             .map(Change::ChangeAccess),
         );
         let name = || "service:billing".to_owned();
-        let created = v1::CreateApiKeyRequest { principal: name(), expires_at_ms: 9 };
-        let created = summarise_with_catalog(&catalog, "AccessService/CreateApiKey", &created);
-        assert_eq!(created.target, name());
-        assert_eq!(created.details, json!({ "new_api_key": "0000000000000007", "expires_at_ms": 9 }));
+        let create_key_call = v1::CreateApiKeyRequest { principal: name(), expires_at_ms: 9 };
+        let create_key_call =
+            summarise_with_catalog(&catalog, "AccessService/CreateApiKey", &create_key_call);
+        assert_eq!(create_key_call.target, name());
+        assert_eq!(create_key_call.details, json!({ "new_api_key": "0000000000000007", "expires_at_ms": 9 }));
 
         let summarise_revocation = |id: &str| {
             let request = v1::RevokeApiKeyRequest { id: id.to_owned() };
@@ -429,17 +437,24 @@ mod tests {
         };
         let tenants = ["a", "b", "c"].map(|name| AccessChange::CreateTenant(name.parse().unwrap()));
         let old_organisation = organisation(&[("a", "x"), ("b", "x"), ("c", "x")]);
-        let put = Change::billing(BillingChange::PutOrganisation(old_organisation), None);
-        let catalog = build_catalog(tenants.map(Change::ChangeAccess).into_iter().chain([put]));
+        let put_organisation = Change::billing(BillingChange::PutOrganisation(old_organisation), None);
+        let catalog = build_catalog(tenants.map(Change::ChangeAccess).into_iter().chain([put_organisation]));
         let organisation = Some(organisation(&[("a", "x"), ("b", "y"), ("d", "x")]));
-        let put = v1::PutOrganisationRequest { organisation, expected_version: None };
-        let put = summarise_with_catalog(&catalog, "BillingService/PutOrganisation", &put);
+        let put_organisation = v1::PutOrganisationRequest { organisation, expected_version: None };
+        let put_organisation =
+            summarise_with_catalog(&catalog, "BillingService/PutOrganisation", &put_organisation);
         let expected = json!({ "tenants": 3, "tenants_added": ["d"], "tenants_relabelled": ["b"], "tenants_removed": ["c"] });
-        assert_eq!((put.target.as_str(), put.details), ("organisation acme", expected));
+        assert_eq!(
+            (put_organisation.target.as_str(), put_organisation.details),
+            ("organisation acme", expected)
+        );
 
         let quota = Some(v1::Quota { tenant: "a".into(), streams: Some(0), ..v1::Quota::default() });
-        let put = summarise_call("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
-        assert_eq!((put.target.as_str(), put.details), ("quota of tenant a", json!({ "streams": 0 })));
+        let put_organisation = summarise_call("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
+        assert_eq!(
+            (put_organisation.target.as_str(), put_organisation.details),
+            ("quota of tenant a", json!({ "streams": 0 }))
+        );
 
         let text = "x".repeat(60_000);
         let expected =
@@ -456,10 +471,12 @@ mod tests {
             settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
         };
         let catalog = build_catalog([Change::CreateStream(orders), Change::DeleteStream(StreamId(1))]);
-        let settled = v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 1, strays: vec![] };
-        let settled = summarise_with_catalog(&catalog, "StreamService/SettleDeletion", &settled);
-        assert_eq!(settled.target, "default, deleted stream 1");
-        assert_eq!(settled.details, json!({ "lanes": 0, "name": "orders" }));
+        let settle_deletion_call =
+            v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 1, strays: vec![] };
+        let settle_deletion_call =
+            summarise_with_catalog(&catalog, "StreamService/SettleDeletion", &settle_deletion_call);
+        assert_eq!(settle_deletion_call.target, "default, deleted stream 1");
+        assert_eq!(settle_deletion_call.details, json!({ "lanes": 0, "name": "orders" }));
     }
 
     #[test]
@@ -517,7 +534,10 @@ mod tests {
         assert_eq!(seal.details, json!({ "month": "2026-03", "early": false, "final": true }));
 
         let quota = Some(v1::Quota { principal: "user:ada".into(), ..Default::default() });
-        let put = summarise_call("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
-        assert_eq!((put.target.as_str(), put.details), ("quota of user:ada", json!({})));
+        let put_organisation = summarise_call("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
+        assert_eq!(
+            (put_organisation.target.as_str(), put_organisation.details),
+            ("quota of user:ada", json!({}))
+        );
     }
 }

@@ -105,20 +105,20 @@ impl BusiestStreams {
     }
 
     fn select_busiest(&mut self, demoted_streams: &mut Vec<StreamId>) {
-        let by_load = |(a, a_load): &(StreamId, f64), (b, b_load): &(StreamId, f64)| {
+        let compare_by_load = |(a, a_load): &(StreamId, f64), (b, b_load): &(StreamId, f64)| {
             b_load.total_cmp(a_load).then(a.cmp(b))
         };
         let (mut exported, mut candidates) = (Vec::new(), Vec::new());
         for (id, stream) in &self.streams {
-            let list = if stream.is_exported { &mut exported } else { &mut candidates };
-            list.push((*id, stream.decayed_bytes));
+            let target_list = if stream.is_exported { &mut exported } else { &mut candidates };
+            target_list.push((*id, stream.decayed_bytes));
         }
         if candidates.len() > MAX_STREAM_SERIES {
-            candidates.select_nth_unstable_by(MAX_STREAM_SERIES, by_load);
+            candidates.select_nth_unstable_by(MAX_STREAM_SERIES, compare_by_load);
             candidates.truncate(MAX_STREAM_SERIES);
         }
-        candidates.sort_unstable_by(by_load);
-        exported.sort_unstable_by(by_load);
+        candidates.sort_unstable_by(compare_by_load);
+        exported.sort_unstable_by(compare_by_load);
         let free_slots = MAX_STREAM_SERIES.saturating_sub(exported.len());
         for (rank, (id, load)) in candidates.into_iter().enumerate() {
             if rank >= free_slots {
@@ -153,8 +153,8 @@ mod tests {
     }
 
     fn exported_bytes(busiest: &BusiestStreams, stream: u64) -> Option<u64> {
-        let sums = busiest.exported_totals().find(|(id, _)| *id == StreamId(stream));
-        sums.map(|(_, sum)| sum.published_bytes)
+        let stream_totals = busiest.exported_totals().find(|(id, _)| *id == StreamId(stream));
+        stream_totals.map(|(_, sum)| sum.published_bytes)
     }
 
     #[test]

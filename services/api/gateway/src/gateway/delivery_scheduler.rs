@@ -20,8 +20,8 @@ impl Default for DeliveryScheduler {
 }
 
 impl DeliveryScheduler {
-    /// Runs `delivery` after the deliveries queued before it. Its permit is released as soon as it waits for its
-    /// reader, the disk or another node.
+    /// Runs `delivery` after the deliveries queued before it. The next delivery may start as soon as this one has to
+    /// wait for its reader, the disk or another node.
     pub async fn run<T>(&self, delivery: impl Future<Output = T>) -> T {
         let mut delivery = pin!(delivery);
         let permit = self.0.acquire().await;
@@ -61,8 +61,9 @@ mod tests {
             })
         };
         let mut readers: Vec<_> = (0..100).map(spawn_reader).collect();
-        let observed = finished_readers.clone();
-        let completed_count = tokio::spawn(async move { observed.lock().len() }).await.unwrap();
+        let finished_readers_handle = finished_readers.clone();
+        let completed_count =
+            tokio::spawn(async move { finished_readers_handle.lock().len() }).await.unwrap();
         assert!(completed_count < 5, "{completed_count} readers came before what was spawned behind them");
         readers.pop().unwrap().await.unwrap();
         assert_eq!(*finished_readers.lock(), (1..100).collect::<Vec<_>>());

@@ -48,12 +48,12 @@ struct DenialEntry {
 
 impl DenialEntry {
     fn is_due(&self, now: Timestamp) -> bool {
-        self.unwritten_count > 0 && self.is_window_over(now)
+        self.unwritten_count > 0 && self.is_aggregation_over(now)
     }
 
     /// Whether a full aggregation window has passed since this entry's last audit event.
-    fn is_window_over(&self, now: Timestamp) -> bool {
-        // A write time in the future means that the clock was set back, which also ends the window.
+    fn is_aggregation_over(&self, now: Timestamp) -> bool {
+        // A write time in the future means that the clock was set back, which also ends the aggregation period.
         self.written_at.is_none_or(|last_write_time| {
             now < last_write_time || now.0 >= last_write_time.0.saturating_add(AGGREGATION_WINDOW_MS)
         })
@@ -113,7 +113,7 @@ impl DenialAggregator {
         });
         let events: Vec<AuditEvent> = events.collect();
         self.spent_tokens += events.len() as u64;
-        self.entries.retain(|_, entry| entry.unwritten_count > 0 || !entry.is_window_over(now));
+        self.entries.retain(|_, entry| entry.unwritten_count > 0 || !entry.is_aggregation_over(now));
         events
     }
 

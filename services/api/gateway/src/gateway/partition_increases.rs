@@ -128,18 +128,18 @@ mod tests {
     #[test]
     fn retry_window_restarts_with_each_increase() {
         let (increases, now) = (PartitionIncreases::default(), Instant::now());
-        let observe = |row: &StreamRow, now| increases.check_propagated(row, 1, now, |_| true);
+        let observe_increase = |row: &StreamRow, now| increases.check_propagated(row, 1, now, |_| true);
         let (increased_once, increased_twice) = (row(1, 8, &[4]), row(1, 9, &[4, 8]));
         assert!(increases.is_in_retry_window(&increased_once, now), "not met yet");
-        observe(&increased_once, now);
-        let later = now + PUBLISH_RETRY_WINDOW;
+        observe_increase(&increased_once, now);
+        let retry_window_end = now + PUBLISH_RETRY_WINDOW;
         assert!(
-            increases.is_in_retry_window(&increased_once, later - POLL_INTERVAL)
-                && !increases.is_in_retry_window(&increased_once, later)
+            increases.is_in_retry_window(&increased_once, retry_window_end - POLL_INTERVAL)
+                && !increases.is_in_retry_window(&increased_once, retry_window_end)
         );
-        observe(&increased_twice, later);
-        assert!(increases.is_in_retry_window(&increased_twice, later));
-        assert!(!increases.is_in_retry_window(&increased_twice, later + PUBLISH_RETRY_WINDOW));
+        observe_increase(&increased_twice, retry_window_end);
+        assert!(increases.is_in_retry_window(&increased_twice, retry_window_end));
+        assert!(!increases.is_in_retry_window(&increased_twice, retry_window_end + PUBLISH_RETRY_WINDOW));
     }
 
     #[test]

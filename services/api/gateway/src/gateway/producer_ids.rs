@@ -27,15 +27,15 @@ impl ProducerIds {
     /// # Errors
     /// OVERLOADED if the ids of this boot are exhausted.
     pub fn next(&self) -> Result<ProducerId, ApiError> {
-        let count = self.issued_count.fetch_add(1, Ordering::Relaxed);
+        let sequence_number = self.issued_count.fetch_add(1, Ordering::Relaxed);
         let (node, boot) = (u64::from(self.node.0), self.boot.0);
-        if count >> COUNTER_BITS != 0 || boot >> BOOT_BITS != 0 || node >> NODE_BITS != 0 {
+        if sequence_number >> COUNTER_BITS != 0 || boot >> BOOT_BITS != 0 || node >> NODE_BITS != 0 {
             return Err(ApiError::new(
                 Reason::Overloaded,
                 "this node has run out of producer ids; restart the node",
             ));
         }
-        let id = node << (BOOT_BITS + COUNTER_BITS) | boot << COUNTER_BITS | count;
+        let id = node << (BOOT_BITS + COUNTER_BITS) | boot << COUNTER_BITS | sequence_number;
         Ok(ProducerId(id as i64))
     }
 }
@@ -46,10 +46,11 @@ mod tests {
 
     #[test]
     fn ids_are_unique_and_positive() {
-        let ids = |node, boot| ProducerIds::new(NodeId(node), Boot(boot));
-        let (first_boot, second_boot, other_node) = (ids(1, 1), ids(1, 2), ids((1 << NODE_BITS) - 1, 1));
-        let issued_ids =
-            [&first_boot, &first_boot, &second_boot, &other_node].map(|ids| ids.next().unwrap().0);
+        let allocator = |node, boot| ProducerIds::new(NodeId(node), Boot(boot));
+        let (first_boot, second_boot, other_node) =
+            (allocator(1, 1), allocator(1, 2), allocator((1 << NODE_BITS) - 1, 1));
+        let issued_ids = [&first_boot, &first_boot, &second_boot, &other_node]
+            .map(|allocator| allocator.next().unwrap().0);
         assert!(issued_ids.iter().all(|id| *id > 0));
         assert_eq!(issued_ids.iter().collect::<std::collections::BTreeSet<_>>().len(), 4);
         first_boot.issued_count.store(1 << COUNTER_BITS, Ordering::Relaxed);

@@ -276,47 +276,47 @@ mod tests {
     #[test]
     fn caches_per_lane_and_form() {
         let stream_readers = SharedReaders::default().register_reader(STREAM);
-        let keys = [
+        let cache_keys = [
             (lane(0), ResponseForm::Batches),
             (lane(0), ResponseForm::Events),
             (lane(1), ResponseForm::Batches),
         ];
-        for (key, responses) in keys.into_iter().zip([&b"one"[..], b"two", b"three"]) {
+        for (key, responses) in cache_keys.into_iter().zip([&b"one"[..], b"two", b"three"]) {
             assert_eq!(cached_responses(&stream_readers, key, (5, 7)), None);
             stream_readers.cache_responses(key, (Offset(5), Offset(7)), responses, 1);
             assert_eq!(cached_responses(&stream_readers, key, (5, 7)).as_deref(), Some(responses));
         }
-        assert_eq!(cached_responses(&stream_readers, keys[0], (5, 6)), None, "it is another batch");
-        assert_eq!(cached_responses(&stream_readers, keys[0], (6, 7)), None, "a part of it is");
-        stream_readers.cache_responses(keys[0], (Offset(5), Offset(7)), b"again", 1);
-        stream_readers.cache_responses(keys[0], (Offset(0), Offset(5)), b"before", 1);
-        assert_eq!(cached_responses(&stream_readers, keys[0], (5, 7)).as_deref(), Some(&b"one"[..]));
-        assert_eq!(cached_responses(&stream_readers, keys[0], (0, 5)), None, "the newest are kept");
+        assert_eq!(cached_responses(&stream_readers, cache_keys[0], (5, 6)), None, "it is another batch");
+        assert_eq!(cached_responses(&stream_readers, cache_keys[0], (6, 7)), None, "a part of it is");
+        stream_readers.cache_responses(cache_keys[0], (Offset(5), Offset(7)), b"again", 1);
+        stream_readers.cache_responses(cache_keys[0], (Offset(0), Offset(5)), b"before", 1);
+        assert_eq!(cached_responses(&stream_readers, cache_keys[0], (5, 7)).as_deref(), Some(&b"one"[..]));
+        assert_eq!(cached_responses(&stream_readers, cache_keys[0], (0, 5)), None, "the newest are kept");
     }
 
     #[test]
     fn bounds_memory_per_lane_and_in_total() {
         let shared_readers = SharedReaders::default();
         let stream_readers = shared_readers.register_reader(STREAM);
-        let key = (lane(0), ResponseForm::Batches);
+        let cache_key = (lane(0), ResponseForm::Batches);
         for (len, max_batches) in
             [(0, MAX_LANE_CACHE_BATCHES), (MAX_CACHE_ENTRY_BYTES, LANE_CACHE_BYTES / MAX_CACHE_ENTRY_BYTES)]
         {
             let start_index = stream_readers
                 .caches
                 .read()
-                .get(&key)
+                .get(&cache_key)
                 .map_or(0, |cache| cache.batches.back().unwrap().next_offset.0);
             for batch_index in start_index..start_index + 2 * MAX_LANE_CACHE_BATCHES as u64 {
                 stream_readers.cache_responses(
-                    key,
+                    cache_key,
                     (Offset(batch_index), Offset(batch_index + 1)),
                     &vec![1; len],
                     1,
                 );
             }
             let cache = stream_readers.caches.read();
-            let cache = &cache[&key];
+            let cache = &cache[&cache_key];
             assert_eq!(cache.batches.len(), max_batches);
             let capacity = cache.responses.capacity() + cache.batches.capacity() * size_of::<CachedBatch>();
             assert_eq!(capacity as u64, LANE_CACHE_TOTAL_BYTES);

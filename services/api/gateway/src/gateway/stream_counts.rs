@@ -46,15 +46,15 @@ impl StreamCounters {
 
     fn take(&self) -> Throughput {
         // Most streams are idle, so load first to avoid writing to their memory.
-        let take = |count: &AtomicU64| match count.load(Ordering::Relaxed) {
+        let take_count = |count: &AtomicU64| match count.load(Ordering::Relaxed) {
             0 => 0,
             _ => count.swap(0, Ordering::Relaxed),
         };
         Throughput {
-            published_events: take(&self.published_events),
-            published_bytes: take(&self.published_bytes),
-            delivered_events: take(&self.delivered_events),
-            delivered_bytes: take(&self.delivered_bytes),
+            published_events: take_count(&self.published_events),
+            published_bytes: take_count(&self.published_bytes),
+            delivered_events: take_count(&self.delivered_events),
+            delivered_bytes: take_count(&self.delivered_bytes),
         }
     }
 }
@@ -154,8 +154,9 @@ fn stream_metric_families(metrics: &Metrics) -> [&Family<StreamLabel, Counter>; 
 }
 
 fn set_counters(metrics: &Metrics, label: &StreamLabel, sum: Throughput) {
-    let sums = [sum.published_events, sum.published_bytes, sum.delivered_events, sum.delivered_bytes];
-    for (family, sum) in stream_metric_families(metrics).into_iter().zip(sums) {
+    let counter_values =
+        [sum.published_events, sum.published_bytes, sum.delivered_events, sum.delivered_bytes];
+    for (family, sum) in stream_metric_families(metrics).into_iter().zip(counter_values) {
         family.get_or_create(label).set(sum);
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use meridian_access::PrincipalName;
-use meridian_shard::{Ack, Rejection};
+use meridian_shard::{Ack, PublishRejection};
 use meridian_types::{StreamId, TenantId};
 use parking_lot::Mutex;
 
@@ -15,8 +15,8 @@ use super::caller::{AuthenticatedCaller, Caller};
 
 /// Number of per-thread counter sets (stripes). If there are more threads, they share stripes.
 const STRIPE_COUNT: usize = 64;
-/// Maximum number of per-principal rows in a stripe. Further usage is attributed to the stream only, as streams are
-/// bounded but stream-principal pairs are not.
+/// Maximum number of per-principal usage entries in one thread's counters. Further usage is attributed to the stream
+/// only, because the number of stream-principal pairs is unbounded.
 const MAX_PRINCIPAL_ROWS: usize = 1 << 16;
 
 /// One principal's usage of one stream.
@@ -112,7 +112,7 @@ impl UsageCounters {
         tenant != TenantId::SYSTEM
     }
 
-    /// Adds usage to the current thread's stripe.
+    /// Adds usage to the current thread's counters.
     pub fn add(&self, key: UsageKey, principal: Option<&PrincipalName>, amounts: UsageAmounts) {
         self.stripes[thread_stripe_index()].0.lock().add(key, principal, amounts);
     }
@@ -176,7 +176,7 @@ pub struct PendingBatchUsage {
 
 impl PendingBatchUsage {
     /// Classifies the batch by the shard's response and counts it.
-    pub fn complete(mut self, result: &Result<Ack, Rejection>) {
+    pub fn complete(mut self, result: &Result<Ack, PublishRejection>) {
         match result {
             Ok(ack) if !ack.is_duplicate => {
                 let (ingress_bytes, requests) = (self.amounts.doubtful_bytes, self.is_request.into());
@@ -184,7 +184,7 @@ impl PendingBatchUsage {
             }
             // The bytes stay in `doubtful_bytes` for a duplicate, and for a batch that the next leader may still
             // commit.
-            Ok(_) | Err(Rejection::NotLeader | Rejection::Damaged) => {}
+            Ok(_) | Err(PublishRejection::NotLeader | PublishRejection::Damaged) => {}
             Err(_) => self.amounts = UsageAmounts::default(),
         }
     }
@@ -240,10 +240,12 @@ mod tests {
     fn batch_with_unknown_outcome_is_doubtful() {
         let counters = UsageCounters::default();
         drop(counters.track_batch(USAGE_KEY, 1, &Caller::Anonymous(None)));
-        counters.track_batch(USAGE_KEY, 10, &Caller::Anonymous(None)).complete(&Err(Rejection::NotLeader));
+        counters
+            .track_batch(USAGE_KEY, 10, &Caller::Anonymous(None))
+            .complete(&Err(PublishRejection::NotLeader));
         counters
             .track_batch(USAGE_KEY, 100, &Caller::Anonymous(None))
-            .complete(&Err(Rejection::ProducerExpired));
+            .complete(&Err(PublishRejection::ProducerExpired));
         let row = &counters.take()[0];
         assert_eq!((row.ingress_bytes, row.doubtful_bytes, row.requests), (0, 11, 0));
     }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchError, BatchInfo, BatchView, Codec, HEADER_BYTES, Marker, Producer, Sequence, accept,
+    BatchError, BatchInfo, BatchView, Codec, HEADER_BYTES, Producer, Sequence, TransactionMarker, accept,
     accept_in_transaction,
 };
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Route;
-use meridian_shard::{Ack, KeyPartitioning, Publish, PublishError, Rejection, RequestId, ShardHandle};
+use meridian_shard::{Ack, KeyPartitioning, Publish, PublishError, PublishRejection, RequestId, ShardHandle};
 use meridian_types::{Partition, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::oneshot;
@@ -60,10 +60,10 @@ impl BatchMemory {
     }
 }
 
-/// A batch in its shard's queue. It holds its permits until the shard is done with it, even if the client has
+/// A batch in its shard's queue. Its memory stays reserved until the shard has processed it, even if the client has
 /// disconnected.
 pub struct QueuedBatch {
-    ack_rx: Option<oneshot::Receiver<Result<Ack, Rejection>>>,
+    ack_rx: Option<oneshot::Receiver<Result<Ack, PublishRejection>>>,
     memory: BatchMemory,
     deadline: Instant,
     sent_batch: SentBatch,
@@ -71,7 +71,8 @@ pub struct QueuedBatch {
 }
 
 impl QueuedBatch {
-    /// Returns the batch's permits for another attempt. Call this only after the shard has replied.
+    /// Returns the batch's memory reservation, for reuse in another attempt. Call this only after the shard has
+    /// replied.
     pub fn into_memory(mut self) -> BatchMemory {
         std::mem::take(&mut self.memory)
     }
@@ -175,10 +176,10 @@ impl Gateway {
             );
             return Err(ApiError::new(Reason::PermissionDenied, message));
         }
-        let payer = self.caller_quotas(stream.tenant);
-        payer.check_ledger_limits()?;
-        payer.consume(LimitKind::Ingress, batch.len() as u64);
-        payer.consume(LimitKind::Requests, 1);
+        let quotas = self.caller_quotas(stream.tenant);
+        quotas.check_ledger_limits()?;
+        quotas.consume(LimitKind::Ingress, batch.len() as u64);
+        quotas.consume(LimitKind::Requests, 1);
         Ok(())
     }
 
@@ -198,15 +199,16 @@ impl Gateway {
             BatchSource::Kafka => {
                 let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
                 if is_transactional && !self.transactions_enabled() {
-                    // The producer has just got its id from another node, and this node's catalog is behind.
+                    // Another node has just issued the producer's id, but this node's catalog does not yet show that
+                    // transactions are enabled.
                     return Err(self.not_ready_error());
                 }
                 (accept_in_transaction(batch, &limits), None)
             }
         };
-        let checked =
+        let checked_batch =
             self.build_checked_batch(stream, partition, validated_batch, ack_policy, memory, partitioning)?;
-        Ok(CheckedBatch { from_client: true, ..checked })
+        Ok(CheckedBatch { from_client: true, ..checked_batch })
     }
 
     /// Builds the batch for the marker that ends a transaction.
@@ -217,7 +219,7 @@ impl Gateway {
         &self,
         stream: &StreamRow,
         partition: Partition,
-        marker: Marker,
+        marker: TransactionMarker,
         ack_policy: AckPolicy,
     ) -> Result<CheckedBatch, ApiError> {
         let (max_timestamp, marker_producer) = (
@@ -310,7 +312,7 @@ impl Gateway {
                     batch = *returned_batch
                 }
                 Err(EnqueueError::NoLeader(_)) => {
-                    return Err(publish_error(PublishError::Rejected(Rejection::NotLeader)));
+                    return Err(publish_error(PublishError::Rejected(PublishRejection::NotLeader)));
                 }
             }
             tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
@@ -333,7 +335,9 @@ impl Gateway {
                 let CheckedBatch { deadline, memory, .. } = batch;
                 Ok(QueuedBatch { ack_rx: Some(reply), memory, deadline, sent_batch, usage })
             }
-            Err(PublishError::Rejected(Rejection::NotLeader)) => Err(EnqueueError::NoLeader(Box::new(batch))),
+            Err(PublishError::Rejected(PublishRejection::NotLeader)) => {
+                Err(EnqueueError::NoLeader(Box::new(batch)))
+            }
             Err(error) => Err(EnqueueError::Rejected(publish_error(error))),
         }
     }
@@ -366,11 +370,11 @@ impl Gateway {
     async fn send_to_leader(
         &self,
         batch: &CheckedBatch,
-    ) -> Result<oneshot::Receiver<Result<Ack, Rejection>>, PublishError> {
+    ) -> Result<oneshot::Receiver<Result<Ack, PublishRejection>>, PublishError> {
         match self.region().route(batch.shard) {
             Route::Local(leader) => leader.begin_publish(batch.publish.clone()).await,
             Route::Remote(node) => self.region().forward(node, batch.shard, batch.publish.clone()).await,
-            Route::NoLeader => Err(PublishError::Rejected(Rejection::NotLeader)),
+            Route::NoLeader => Err(PublishError::Rejected(PublishRejection::NotLeader)),
         }
     }
 
@@ -390,7 +394,7 @@ impl Gateway {
     pub async fn finish_acknowledged(
         &self,
         queued: &QueuedBatch,
-        result: Result<Ack, Rejection>,
+        result: Result<Ack, PublishRejection>,
     ) -> Result<v1::PublishedBatch, ApiError> {
         let (frame, min_regions) =
             (result.as_ref().ok().map(|ack| self.frame_position(ack)), queued.sent_batch.min_regions);
@@ -407,7 +411,10 @@ impl Gateway {
     ///
     /// # Errors
     /// The deadline passed or the shard stopped, so the outcome is unknown.
-    pub async fn wait_for_ack(&self, queued: &mut QueuedBatch) -> Result<Result<Ack, Rejection>, ApiError> {
+    pub async fn wait_for_ack(
+        &self,
+        queued: &mut QueuedBatch,
+    ) -> Result<Result<Ack, PublishRejection>, ApiError> {
         let stopped_error = || publish_error(PublishError::Stopped);
         let reply = queued.ack_rx.as_mut().ok_or_else(stopped_error)?;
         let reply = tokio::time::timeout_at(queued.deadline, reply).await.map_err(|_| deadline_exceeded())?;
@@ -424,7 +431,7 @@ impl Gateway {
     /// The shard rejected the batch.
     pub(crate) fn complete_publish(
         &self,
-        result: Result<Ack, Rejection>,
+        result: Result<Ack, PublishRejection>,
         sent: &SentBatch,
     ) -> Result<v1::PublishedBatch, ApiError> {
         let ack = result.map_err(|rejection| self.rejection_error(rejection, sent.stream))?;
@@ -453,11 +460,11 @@ impl Gateway {
 
     /// Converts a shard's rejection to an API error. If the producer expired because the stream was deleted and
     /// recreated, the message says so.
-    fn rejection_error(&self, rejection: Rejection, stream: StreamId) -> ApiError {
-        let is_expired = matches!(rejection, Rejection::ProducerExpired);
+    fn rejection_error(&self, rejection: PublishRejection, stream: StreamId) -> ApiError {
+        let is_producer_expired = matches!(rejection, PublishRejection::ProducerExpired);
         let mut error = publish_error(rejection.into());
         let state = self.catalog().state();
-        let row = state.stream(stream).filter(|_| is_expired);
+        let row = state.stream(stream).filter(|_| is_producer_expired);
         if let Some((row, old_id)) = row.and_then(|row| Some((row, state.deleted_predecessors(row).next()?)))
         {
             let name = &row.name;
@@ -489,18 +496,18 @@ pub(crate) fn publish_error(error: PublishError) -> ApiError {
     match error {
         PublishError::Stopped => ApiError::new(Reason::NotReady, message).retry_after(RETRY_AFTER),
         PublishError::Rejected(rejection) => match rejection {
-            Rejection::NotLeader => ApiError::new(Reason::NotLeader, message).retry_after(RETRY_AFTER),
-            Rejection::ProducerFenced { current, .. } => {
+            PublishRejection::NotLeader => ApiError::new(Reason::NotLeader, message).retry_after(RETRY_AFTER),
+            PublishRejection::ProducerFenced { current, .. } => {
                 ApiError::new(Reason::ProducerFenced, message).with("epoch", current)
             }
-            Rejection::ProducerExpired => ApiError::new(Reason::ProducerExpired, message),
-            Rejection::OutOfSequence { expected, .. } => {
+            PublishRejection::ProducerExpired => ApiError::new(Reason::ProducerExpired, message),
+            PublishRejection::OutOfSequence { expected, .. } => {
                 ApiError::new(Reason::OutOfSequence, message).with("expected", expected)
             }
-            Rejection::PartitionsChanged { partitions, .. } => {
+            PublishRejection::PartitionsChanged { partitions, .. } => {
                 ApiError::new(Reason::PartitionsChanged, message).with("partitions", partitions)
             }
-            Rejection::Damaged => ApiError::new(Reason::Damaged, message),
+            PublishRejection::Damaged => ApiError::new(Reason::Damaged, message),
         },
     }
 }

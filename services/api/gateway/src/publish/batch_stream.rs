@@ -30,8 +30,8 @@ use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::request_messages::RequestStream;
 use meridian_transport::response_stream::ResponseStream;
 
-/// Limit on a stream's batches that are waiting for a leader. They count against the node's publish budget, so a
-/// leaderless shard must not block other publishers.
+/// Maximum bytes of batches that one `PublishBatches` call may have waiting for a shard leader. Without this limit, a
+/// leaderless shard could use up the node's publish memory and block other publishers.
 const MAX_PARKED_BYTES: u32 = 1024 * 1024;
 
 /// Maximum bytes in a request besides its batch: names, numbers and the gRPC frame.
@@ -45,7 +45,7 @@ pub(crate) async fn serve_batch_stream(
 ) {
     let mut deadlines = Deadlines::default();
     read_requests(&gateway, requests, responses, &mut deadlines).await;
-    // Pending responses keep the gateway alive, but waiting for their deadlines must not.
+    // Drop the gateway before waiting for the deadlines, so that only pending responses keep it alive.
     drop(gateway);
     deadlines.drain().await;
 }
@@ -64,8 +64,8 @@ async fn read_requests(
     let reconnect_needed = gateway.until_reconnect_needed();
     tokio::pin!(draining, reconnect_needed);
     let final_error = 'taking: loop {
-        // Reserve the response slot before reading the batch, so that a client that does not read its responses is not
-        // read from and holds no memory.
+        // Reserve space for the response before reading the batch. If a client stops reading responses, the node then
+        // stops reading its batches and spends no memory on them.
         let permit = tokio::select! {
             // Poll the deadlines first, so that a client that sends continuously cannot starve them.
             biased;
@@ -157,8 +157,8 @@ fn throttle_next_batch(
     requests: &RequestStream<v1::PublishBatchesRequest>,
     tenant: TenantId,
 ) -> Option<TenantId> {
-    let payer = gateway.caller_quotas(tenant);
-    payer.limit(LimitKind::Ingress).or_else(|| payer.limit(LimitKind::Requests))?;
+    let quotas = gateway.caller_quotas(tenant);
+    quotas.limit(LimitKind::Ingress).or_else(|| quotas.limit(LimitKind::Requests))?;
     let gateway = gateway.clone();
     requests.delay_next_message(Box::pin(async move {
         gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE_WAIT).await
@@ -173,13 +173,13 @@ async fn throttle_received_batch(
     tenant: TenantId,
     message: BytePermit,
 ) -> Result<BytePermit, ApiError> {
-    let payer = gateway.caller_quotas(tenant);
-    gateway.check_quotas(&payer, PUBLISH_LIMITS, MAX_THROTTLE_WAIT)?;
-    if payer.wait_time(PUBLISH_LIMITS).is_zero() {
+    let quotas = gateway.caller_quotas(tenant);
+    gateway.check_quotas(&quotas, PUBLISH_LIMITS, MAX_THROTTLE_WAIT)?;
+    if quotas.wait_time(PUBLISH_LIMITS).is_zero() {
         return Ok(message);
     }
     let Some(throttle_permit) = gateway.quota_table().throttled_budget().try_acquire(message.bytes()) else {
-        return payer.check(PUBLISH_LIMITS, Duration::ZERO).map(|()| message);
+        return quotas.check(PUBLISH_LIMITS, Duration::ZERO).map(|()| message);
     };
     drop(message);
     Box::pin(gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE_WAIT))
@@ -277,8 +277,8 @@ async fn check_request(
     gateway.check_publish(&row, partition, batch, ack_policy, memory, BatchSource::Client(partitioning))
 }
 
-/// Copies a batch that is a small part of its message. Batches stay cached for readers long after the message's permit
-/// is released, and would keep the whole message alive.
+/// Copies a batch that is a small part of its request message. Batches stay cached for readers long after the message's
+/// memory reservation ends, and an uncopied batch would keep the whole message in memory.
 fn copy_if_small(batch: Bytes, message_bytes: u64) -> Bytes {
     let fills_message = message_bytes <= batch.len() as u64 + MAX_REQUEST_OVERHEAD_BYTES;
     if fills_message { batch } else { Bytes::copy_from_slice(&batch) }
@@ -296,7 +296,7 @@ async fn finish_and_respond(pending: PendingResponse, enqueued: Result<QueuedBat
 #[derive(Default)]
 struct ShardQueues(HashMap<ShardId, oneshot::Receiver<()>>);
 
-/// A position in a shard's queue. Dropping it releases the next ticket.
+/// A batch's place in the queue of batches that wait for a shard's leader. Dropping it lets the next batch proceed.
 struct QueueTicket {
     predecessor: Option<oneshot::Receiver<()>>,
     _successor: oneshot::Sender<()>,
@@ -349,7 +349,7 @@ async fn reserve_response_slot(
         match tokio::time::timeout(gateway.config().slow_reader_timeout, slot).await {
             Ok(Ok(permit)) => return ResponseSlot::Reserved(permit),
             Ok(Err(_)) => return ResponseSlot::Closed,
-            // Uncommitted batches occupy slots too, in which case the client is not the slow party.
+            // Keep waiting: uncommitted batches also occupy response slots, so the client may not be the slow party.
             Err(_) if Arc::strong_count(in_flight) > 1 => {}
             Err(_) => return ResponseSlot::SlowReader,
         }
@@ -380,28 +380,28 @@ mod tests {
     async fn tickets_are_fifo_and_independent_per_shard() {
         let mut queues = ShardQueues::default();
         assert!(!queues.has_waiters(shard(1)));
-        let first = queues.push(shard(1)).wait().await;
-        let second = queues.push(shard(1));
-        let third = queues.push(shard(1));
+        let first_ticket = queues.push(shard(1)).wait().await;
+        let second_ticket = queues.push(shard(1));
+        let third_ticket = queues.push(shard(1));
         assert!(queues.has_waiters(shard(1)) && !queues.has_waiters(shard(2)));
-        let (ended, mut order) = mpsc::unbounded_channel();
+        let (finished_tx, mut order) = mpsc::unbounded_channel();
         let spawn_waiter = |ticket: QueueTicket, number: u32| {
-            let ended = ended.clone();
+            let finished_tx = finished_tx.clone();
             tokio::spawn(async move {
                 let ticket = ticket.wait().await;
-                ended.send(number).expect("somebody looks");
+                finished_tx.send(number).expect("somebody looks");
                 drop(ticket);
             })
         };
         // The order of the tickets counts, not the order in which they start waiting.
-        let third = spawn_waiter(third, 3);
+        let third_ticket = spawn_waiter(third_ticket, 3);
         tokio::task::yield_now().await;
-        let second = spawn_waiter(second, 2);
+        let second_ticket = spawn_waiter(second_ticket, 2);
         tokio::task::yield_now().await;
         assert!(order.try_recv().is_err(), "the first has its turn");
-        drop(first);
-        second.await.expect("it ends");
-        third.await.expect("it ends");
+        drop(first_ticket);
+        second_ticket.await.expect("it ends");
+        third_ticket.await.expect("it ends");
         assert_eq!((order.recv().await, order.recv().await), (Some(2), Some(3)));
         assert!(!queues.has_waiters(shard(1)), "all had their turn");
     }

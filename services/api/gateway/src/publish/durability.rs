@@ -114,31 +114,35 @@ impl Gateway {
         self.check_ready()?;
         let wait_until = deadline_from_timeout(request.deadline_ms);
         let (_, row) = self.stream(request.stream.as_ref()).await?;
-        let invalid = |message: String| api_error(Reason::InvalidArgument, message);
-        let position =
-            request.position.ok_or_else(|| invalid("the request does not specify a position".to_owned()))?;
+        let invalid_argument = |message: String| api_error(Reason::InvalidArgument, message);
+        let position = request
+            .position
+            .ok_or_else(|| invalid_argument("the request does not specify a position".to_owned()))?;
         let lane = position
             .lane
             .as_ref()
-            .ok_or_else(|| invalid("the position does not specify a lane".to_owned()))?;
+            .ok_or_else(|| invalid_argument("the position does not specify a lane".to_owned()))?;
         let (lane, offset) = (Lane::try_from(lane)?, Offset(position.offset));
         if lane.stream != row.id {
-            let message = format!("the position belongs to the stream with id {}, but the request is for the stream with id {}", lane.stream, row.id);
-            return Err(invalid(message));
+            let message = format!(
+                "the position belongs to the stream with id {}, but the request is for the stream with id {}",
+                lane.stream, row.id
+            );
+            return Err(invalid_argument(message));
         }
         if lane.origin.region != self.host().local_origin().region {
             let message = format!(
                 "the event was published in region {}: send the request to that region",
                 self.catalog().state().origin_name(lane.origin)
             );
-            return Err(invalid(message));
+            return Err(invalid_argument(message));
         }
         if request.regions == 0 {
-            return Err(invalid("invalid value 0 for regions: expected the number of regions that must store the event, at least 1".to_owned()));
+            return Err(invalid_argument("invalid value 0 for regions: expected the number of regions that must store the event, at least 1".to_owned()));
         }
         self.check_regions(request.regions)?;
         let (frame, hlc) = self.find_frame(lane, offset).await?.ok_or_else(|| {
-            invalid(format!(
+            invalid_argument(format!(
                 "lane {lane} has no event at offset {offset}: the event was never written, or has been deleted"
             ))
         })?;
@@ -156,11 +160,11 @@ impl Gateway {
         offset: Offset,
     ) -> Result<Option<(FramePosition, Hlc)>, ApiError> {
         let Some(shard) = self.reads().shard_of(lane) else { return Ok(None) };
-        let local = |_| self.find_local_frame(lane, offset);
-        let remote = |node, _| async move {
+        let find_locally = |_| self.find_local_frame(lane, offset);
+        let find_remotely = |node, _| async move {
             Ok((self.reads().peers().find_frame(node, lane, offset).await?, BTreeSet::new()))
         };
-        let responses = self.reads().gather_all([shard], local, remote).await?;
+        let responses = self.reads().gather_all([shard], find_locally, find_remotely).await?;
         Ok(responses.into_iter().flatten().next().map(|(seq, hlc)| (FramePosition { shard, seq }, hlc)))
     }
 

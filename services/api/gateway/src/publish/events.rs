@@ -25,21 +25,22 @@ const EVENT_OVERHEAD_BYTES: usize = 32;
 /// create an event.
 const DECODED_EVENT_OVERHEAD_BYTES: u64 = 384;
 const DECODED_HEADER_OVERHEAD_BYTES: u64 = 192;
-/// Decoded events up to this size need no permit, because the per-request memory bound covers them.
+/// Decoded events up to this size need no memory reservation, because the fixed memory allowance per request covers
+/// them.
 pub(crate) const MAX_UNBUDGETED_DECODE_BYTES: u64 = 256 * 1024;
 
-/// Acquires a permit for the decoded events, in addition to the message's.
+/// Reserves memory for a request's decoded events, in addition to the memory of its encoded message.
 async fn reserve_decode_memory(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {
     let (events, headers) = (counts.events as u64, counts.headers as u64);
-    let batches = events.saturating_sub(RESERVED_PUBLISH_BATCHES).min(PARTITIONS.into());
-    let bytes = events * DECODED_EVENT_OVERHEAD_BYTES
+    let extra_batches = events.saturating_sub(RESERVED_PUBLISH_BATCHES).min(PARTITIONS.into());
+    let decoded_bytes = events * DECODED_EVENT_OVERHEAD_BYTES
         + headers * DECODED_HEADER_OVERHEAD_BYTES
-        + batches * BATCH_OVERHEAD_BYTES;
-    if batches == 0 && bytes <= MAX_UNBUDGETED_DECODE_BYTES {
+        + extra_batches * BATCH_OVERHEAD_BYTES;
+    if extra_batches == 0 && decoded_bytes <= MAX_UNBUDGETED_DECODE_BYTES {
         return Ok(BytePermit::default());
     }
-    // Holders of this permit wait for no other one, so there is no deadlock.
-    gateway.budgets().decoded_events.acquire_with_timeout(bytes, "large publishes").await
+    // Waiting here cannot deadlock, because a holder of this memory reservation never waits for another one.
+    gateway.budgets().decoded_events.acquire_with_timeout(decoded_bytes, "large publishes").await
 }
 
 /// Publishes a request's events, and returns the response with its memory permit. `keyless_partition` chooses the
@@ -51,15 +52,15 @@ pub(crate) async fn publish_events(
 ) -> Result<(v1::PublishResponse, BytePermit), ApiError> {
     let RequestMessage { bytes, permit: mut message_permit } = message;
     let counts = count_publish_request(&bytes)?;
-    // There cannot be more batches than events, so release the rest of the permit.
-    let batches = RESERVED_PUBLISH_BATCHES.min(counts.events as u64);
-    message_permit = message_permit.split(bytes.len() as u64 + batches * BATCH_OVERHEAD_BYTES);
+    // A request cannot have more batches than events, so release the memory that was reserved for further batches.
+    let max_batches = RESERVED_PUBLISH_BATCHES.min(counts.events as u64);
+    message_permit = message_permit.split(bytes.len() as u64 + max_batches * BATCH_OVERHEAD_BYTES);
     let mut decode_permit = reserve_decode_memory(gateway, counts).await?;
     let request: v1::PublishRequest = decode(bytes)?;
     let (_, mut stream) = gateway.stream_with_id(request.stream.as_ref(), request.stream_id).await?;
-    let payer = gateway.caller_quotas(stream.tenant);
-    payer.check_ledger_limits()?;
-    gateway.check_quotas(&payer, PUBLISH_LIMITS, UNARY_QUOTA_GRACE)?;
+    let quotas = gateway.caller_quotas(stream.tenant);
+    quotas.check_ledger_limits()?;
+    gateway.check_quotas(&quotas, PUBLISH_LIMITS, UNARY_QUOTA_GRACE)?;
     let min_regions = gateway.required_regions(request.durability.as_ref(), &stream)?;
     // Requests with too many events were rejected before decoding.
     if request.events.is_empty() {
@@ -115,7 +116,7 @@ pub(crate) async fn publish_events(
         };
         pending_batches.push((indices, queued));
     }
-    // Each batch now holds its own share of the permit.
+    // Each batch now holds its own share of the message's memory reservation.
     drop(message_permit);
     // A request that fails as a whole gets an error status; one that fails in part has a result for each event.
     let is_single_batch = pending_batches.len() == 1;
@@ -156,7 +157,8 @@ fn event_from_wire(event: v1::Event, now: Timestamp) -> Event {
     Event { key: event.key, value: event.value, headers, timestamp }
 }
 
-/// Takes a batch's permits from the message's permit, and any remainder from that of the decoded events.
+/// Takes the memory for a batch from the message's reservation, and any shortfall from the reservation for decoded
+/// events.
 fn take_batch_memory(
     batch: &[u8],
     message_permit: &mut BytePermit,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_batch::{Limits, decode};
 use meridian_metadata::catalog::StreamRow;
-use meridian_shard::{Ack, KeyPartitioning, Rejection};
+use meridian_shard::{Ack, KeyPartitioning, PublishRejection};
 use meridian_types::{Partition, partition_for_key};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -103,7 +103,7 @@ pub(crate) async fn publish_idempotent(
         let mut queued = gateway.enqueue(probe).await?;
         match gateway.wait_for_ack(&mut queued).await? {
             // The batch may continue a sequence that its producer started in the key's former partition.
-            Err(Rejection::ProducerExpired) => memory = queued.into_memory(),
+            Err(PublishRejection::ProducerExpired) => memory = queued.into_memory(),
             result => {
                 return gateway.finish_acknowledged(&queued, result).await.map_err(map_partitions_changed);
             }
@@ -129,8 +129,8 @@ pub(crate) async fn publish_idempotent(
         )?;
         match find_duplicate(gateway, probe).await? {
             DuplicateLookup::Found(published) => return Ok(published),
-            DuplicateLookup::NotFound { is_next, memory: returned_memory } => {
-                continues_sequence |= is_next;
+            DuplicateLookup::NotFound { is_next_sequence, memory: returned_memory } => {
+                continues_sequence |= is_next_sequence;
                 memory = returned_memory;
             }
         }
@@ -161,11 +161,14 @@ async fn find_duplicate(gateway: &Gateway, probe: CheckedBatch) -> Result<Duplic
     let batch = probe.publish.batch.clone();
     let mut queued = gateway.enqueue(probe).await?;
     match gateway.wait_for_ack(&mut queued).await? {
-        Err(Rejection::PartitionsChanged { is_next_in_sequence, .. }) => {
-            Ok(DuplicateLookup::NotFound { is_next: is_next_in_sequence, memory: queued.into_memory() })
+        Err(PublishRejection::PartitionsChanged { is_next_in_sequence, .. }) => {
+            Ok(DuplicateLookup::NotFound {
+                is_next_sequence: is_next_in_sequence,
+                memory: queued.into_memory(),
+            })
         }
         Ok(ack) if ack.is_duplicate && !matches_stored_batch(gateway, &ack, batch).await? => {
-            Ok(DuplicateLookup::NotFound { is_next: false, memory: queued.into_memory() })
+            Ok(DuplicateLookup::NotFound { is_next_sequence: false, memory: queued.into_memory() })
         }
         result => gateway.finish_acknowledged(&queued, result).await.map(DuplicateLookup::Found),
     }
@@ -176,13 +179,13 @@ async fn find_duplicate(gateway: &Gateway, probe: CheckedBatch) -> Result<Duplic
 async fn matches_stored_batch(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
     let (lane, offset) = (ack.lane, ack.base_offset);
     let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
-    let local =
+    let read_locally =
         |_| read_with_permit(&gateway.budgets().delivery, 1, || gateway.reads().read_local(lane, offset, 1));
-    let remote = async |node, _| {
+    let read_remotely = async |node, _| {
         let read = || gateway.reads().peers().read_lane(node, lane, offset, 1);
         Ok((read_with_permit(&gateway.budgets().delivery, 1, read).await?, BTreeSet::new()))
     };
-    let read = gateway.reads().gather_all([shard], local, remote).await?;
+    let read = gateway.reads().gather_all([shard], read_locally, read_remotely).await?;
     let mut stored = read.iter().flat_map(|(batches, ..)| batches);
     Ok(stored
         .find(|stored| stored.base_offset == offset)
@@ -210,9 +213,10 @@ fn have_same_events(left: Bytes, right: Bytes) -> bool {
 
 enum DuplicateLookup {
     Found(v1::PublishedBatch),
-    /// `is_next` is true if the batch's sequence would have been its producer's next in that partition.
+    /// The partition has no copy of the batch. `is_next_sequence` is true if the batch has the sequence number that the
+    /// partition expects next from this producer.
     NotFound {
-        is_next: bool,
+        is_next_sequence: bool,
         memory: BatchMemory,
     },
 }
@@ -254,13 +258,13 @@ mod tests {
                     expected.push(partition_for(partition_count));
                 }
             }
-            let actual: Vec<Partition> = candidates
+            let actual_partitions: Vec<Partition> = candidates
                 .current
                 .iter()
                 .chain(&candidates.previous)
                 .map(|candidate| candidate.partition)
                 .collect();
-            assert_eq!(actual, expected);
+            assert_eq!(actual_partitions, expected);
         }
     }
 
@@ -268,11 +272,11 @@ mod tests {
     #[test]
     fn split_keys_have_only_their_former_partition() {
         let row = row(8, &[1, 8]);
-        let other = (1..).find(|key| {
+        let other_partition_key = (1..).find(|key| {
             let partition_for = |key| partition_of(&keyed_event(key), 0, 8);
             partition_for(*key) != partition_for(0)
         });
-        let events = [keyed_event(0), keyed_event(other.expect("another partition"))];
+        let events = [keyed_event(0), keyed_event(other_partition_key.expect("another partition"))];
         let candidates = CandidatePartitions::new(&row, &events, 0);
         assert_eq!(
             (candidates.current, candidates.previous),

@@ -92,8 +92,9 @@ mod tests {
     #[test]
     fn largest_event_with_max_headers_fits_in_batch() {
         let limits = limits("10485760", BatchSource::Kafka, FeatureLevel::LargeEvents.number());
-        let half = limits.event_bytes / limits.event_headers / 2;
-        let header = Header { key: "k".repeat(half), value: Some(vec![0; half].into()) };
+        let half_header_bytes = limits.event_bytes / limits.event_headers / 2;
+        let header =
+            Header { key: "k".repeat(half_header_bytes), value: Some(vec![0; half_header_bytes].into()) };
         let event = Event { headers: vec![header; limits.event_headers], ..Event::default() };
         assert_eq!(event.bytes(), LARGE_EVENT_BYTES);
         let mut builder = BatchBuilder::new(Codec::None).with_limits(limits);

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use meridian_mirror::DurabilityWaiter;
-use meridian_shard::{Ack, PublishError, Rejection, Reply};
+use meridian_shard::{Ack, PublishError, PublishRejection, PublishReply};
 use meridian_wire::{ApiError, v1};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -93,8 +93,8 @@ impl Expiring for PendingResponse {
     }
 }
 
-/// A weak handle to a response that waits for other regions. A strong reference would form a cycle through the gateway
-/// and its durability board.
+/// A weak handle to a response that waits for other regions to store its batch. A strong reference would form a cycle,
+/// because the response holds the gateway, which holds the waiters.
 struct ResponseWaiter(Weak<Mutex<Option<PendingResponse>>>);
 
 impl DurabilityWaiter for ResponseWaiter {
@@ -110,10 +110,11 @@ impl DurabilityWaiter for ResponseWaiter {
     }
 }
 
-/// A response shared by the shard and its deadline. `None` once it has been sent.
+/// A pending response that either the shard's reply or a timeout may send. `None` once it has been sent.
 type SharedResponse<O> = Arc<Mutex<Option<O>>>;
 
-/// The callback through which a shard replies to a batch. It holds the batch's permits until the shard is done with it.
+/// The callback through which a shard replies to a batch. It keeps the batch's memory reserved until the shard has
+/// processed the batch.
 pub(crate) struct BatchReply {
     response: SharedResponse<PendingResponse>,
     sent_batch: SentBatch,
@@ -131,7 +132,7 @@ impl BatchReply {
         Self { response, sent_batch, usage, _memory: memory }
     }
 
-    fn send(&self, result: Result<Ack, Rejection>) {
+    fn send(&self, result: Result<Ack, PublishRejection>) {
         match result {
             Ok(ack) if self.sent_batch.min_regions > 1 => self.wait_for_regions(ack),
             result => self.send_now(result),
@@ -153,7 +154,7 @@ impl BatchReply {
         gateway.durable_marks().notify_when_durable(frame.shard, frame.seq, min_regions as usize - 1, waiter);
     }
 
-    fn send_now(&self, result: Result<Ack, Rejection>) {
+    fn send_now(&self, result: Result<Ack, PublishRejection>) {
         let pending = self.response.lock().take();
         if let Some(pending) = pending {
             let published = pending.gateway.complete_publish(result, &self.sent_batch);
@@ -162,12 +163,12 @@ impl BatchReply {
     }
 }
 
-impl Reply for BatchReply {
+impl PublishReply for BatchReply {
     fn is_awaited(&self) -> bool {
         self.response.lock().is_some()
     }
 
-    fn complete(mut self: Box<Self>, result: Result<Ack, Rejection>) {
+    fn complete(mut self: Box<Self>, result: Result<Ack, PublishRejection>) {
         if let Some(usage) = self.usage.take() {
             usage.complete(&result);
         }
@@ -255,7 +256,7 @@ impl<O: Expiring> Deadlines<O> {
     }
 
     fn expire(&mut self, now: Instant) {
-        while self.earliest_deadline().is_some_and(|at| at <= now) {
+        while self.earliest_deadline().is_some_and(|instant_at_ms| instant_at_ms <= now) {
             let pending = self.heap.pop().and_then(|Reverse(entry)| entry.response.lock().take());
             if let Some(pending) = pending {
                 pending.expire();
@@ -310,16 +311,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn overdue_entries_expire_once() {
         let (expired_count, started) = (Arc::new(Mutex::new(0)), Instant::now());
-        let at = |millis| started + Duration::from_millis(millis);
+        let instant_at_ms = |millis| started + Duration::from_millis(millis);
         let mut deadlines = Deadlines::default();
-        let mut insert = |millis| deadlines.insert(ExpiryCounter(expired_count.clone()), at(millis));
+        let mut insert =
+            |millis| deadlines.insert(ExpiryCounter(expired_count.clone()), instant_at_ms(millis));
         let (latest_entry, first, completed) = (insert(3000), insert(10), insert(20));
         drop(completed.lock().take());
         deadlines.expire_next().await;
         assert_eq!((Instant::now() - started, *expired_count.lock()), (Duration::from_millis(10), 1));
         assert!(first.lock().is_none() && latest_entry.lock().is_some());
         // A later entry may have an earlier deadline.
-        let sooner_entry = deadlines.insert(ExpiryCounter(expired_count.clone()), at(500));
+        let sooner_entry = deadlines.insert(ExpiryCounter(expired_count.clone()), instant_at_ms(500));
         deadlines.expire_next().await;
         assert_eq!((Instant::now() - started, *expired_count.lock()), (Duration::from_millis(500), 2));
         assert!(sooner_entry.lock().is_none());
@@ -331,16 +333,16 @@ mod tests {
     async fn completed_entries_are_removed_behind_pending_one() {
         let expired_count = Arc::new(Mutex::new(0));
         let mut deadlines = Deadlines::default();
-        let soon = Instant::now() + Duration::from_secs(1);
-        let _pending = deadlines.insert(ExpiryCounter(expired_count.clone()), soon);
+        let first_deadline = Instant::now() + Duration::from_secs(1);
+        let _pending = deadlines.insert(ExpiryCounter(expired_count.clone()), first_deadline);
         for _ in 0..10 * HEAP_CLEANUP_ENTRIES {
             drop(
                 deadlines
-                    .insert(ExpiryCounter(expired_count.clone()), soon + Duration::from_secs(1))
+                    .insert(ExpiryCounter(expired_count.clone()), first_deadline + Duration::from_secs(1))
                     .lock()
                     .take(),
             );
-            assert_eq!(deadlines.earliest_deadline(), Some(soon));
+            assert_eq!(deadlines.earliest_deadline(), Some(first_deadline));
             assert!(deadlines.heap.len() <= 2 * HEAP_CLEANUP_ENTRIES);
         }
         deadlines.drain().await;

@@ -26,9 +26,9 @@ pub(crate) fn meter_publish(
 
 /// Charges the caller for the bytes and requests of a read from a stream.
 pub fn meter_read(gateway: &Gateway, key @ (tenant, _): UsageKey, egress_bytes: u64, requests: u64) {
-    let payer = gateway.caller_quotas(tenant);
-    payer.consume(LimitKind::Egress, egress_bytes);
-    payer.consume(LimitKind::Requests, requests);
+    let quotas = gateway.caller_quotas(tenant);
+    quotas.consume(LimitKind::Egress, egress_bytes);
+    quotas.consume(LimitKind::Requests, requests);
     if (egress_bytes, requests) != (0, 0) && !gateway.is_internal_caller() && is_metered(gateway, tenant) {
         gateway.usage_counters().add(
             key,

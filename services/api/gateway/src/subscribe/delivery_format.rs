@@ -50,9 +50,9 @@ impl DeliveryFormat {
     /// # Errors
     /// INVALID_ARGUMENT if the format is unknown or the message limit is too small.
     pub fn from_request(start: &v1::SubscribeStart) -> Result<Self, ApiError> {
-        let invalid = |message: String| ApiError::new(Reason::InvalidArgument, message);
+        let invalid_argument = |message: String| ApiError::new(Reason::InvalidArgument, message);
         let format = Format::try_from(start.format).map_err(|_| {
-            invalid(format!(
+            invalid_argument(format!(
                 "this node does not support format {}; use FORMAT_EVENTS, or omit the format",
                 start.format
             ))
@@ -64,18 +64,18 @@ impl DeliveryFormat {
                     "max_message_bytes is {bytes}, but a single event can be larger; set \
                      max_message_bytes to at least {MIN_MESSAGE_BYTES}"
                 );
-                return Err(invalid(message).with("least", MIN_MESSAGE_BYTES));
+                return Err(invalid_argument(message).with("least", MIN_MESSAGE_BYTES));
             }
             bytes => bytes,
         };
         let max_message_bytes = usize::try_from(max_message_bytes).unwrap_or(usize::MAX);
         let as_events = format == Format::Events;
-        let time = match start.from {
+        let min_time_ms = match start.from {
             // For individual events, the start time also acts as the time filter.
-            Some(From::TimeMs(time)) if as_events => start.not_before_ms.or(Some(time)),
+            Some(From::TimeMs(min_time_ms)) if as_events => start.not_before_ms.or(Some(min_time_ms)),
             _ => start.not_before_ms,
         };
-        Ok(Self { max_message_bytes, as_events, time_filter: TimeFilter(time.map(Timestamp)) })
+        Ok(Self { max_message_bytes, as_events, time_filter: TimeFilter(min_time_ms.map(Timestamp)) })
     }
 
     pub fn time_filter(&self) -> TimeFilter {
@@ -110,8 +110,8 @@ impl DeliveryFormat {
     /// Returns an upper bound on the extra memory needed to split `batch`, in bytes.
     pub fn split_memory_bound(&self, batch: &LaneBatch) -> u64 {
         let codec = BatchView::new(&batch.batch).ok().and_then(|view| view.codec());
-        let records = if codec == Some(Codec::None) { 0 } else { BATCH_BYTES };
-        (records + self.part_bytes()) as u64
+        let decompressed_bytes = if codec == Some(Codec::None) { 0 } else { BATCH_BYTES };
+        (decompressed_bytes + self.part_bytes()) as u64
     }
 
     /// Bytes of memory for the smaller batch being built. Zero for individual events, which are slices of the stored
@@ -269,7 +269,7 @@ impl BatchSplitter {
                 Err(error) => return Some(Err(error)),
             }
         }
-        let event_count = builder.events();
+        let event_count = builder.event_count();
         Some(builder.build().map(|batch| {
             let batch = stamped(batch, first_offset, self.epoch);
             batch_response(
@@ -298,11 +298,11 @@ impl BatchSplitter {
                 continue;
             }
             let event = event_to_wire(record);
-            let size = event.encoded_len() + EVENT_OVERHEAD_BYTES;
-            if bytes > 0 && bytes + size > MAX_EVENTS_RESPONSE_BYTES {
+            let event_bytes = event.encoded_len() + EVENT_OVERHEAD_BYTES;
+            if bytes > 0 && bytes + event_bytes > MAX_EVENTS_RESPONSE_BYTES {
                 break;
             }
-            bytes += size;
+            bytes += event_bytes;
             events.push(event);
             self.records.next();
         }

@@ -53,16 +53,16 @@ fn encoded_len(response: &ResponseKind) -> usize {
 #[test]
 fn sends_batch_unchanged_if_it_fits() {
     let stored_batch = lane_batch(1000, 1000, Codec::None);
-    let size = stored_batch.batch.len() as u64;
+    let batch_bytes = stored_batch.batch.len() as u64;
     assert!(delivery_format(0, Format::Unspecified).sends_whole_batch(&stored_batch));
-    let large = LaneBatch { batch: Bytes::from(vec![0; 4 << 20]), ..stored_batch.clone() };
-    assert!(!delivery_format(0, Format::Unspecified).sends_whole_batch(&large));
-    assert!(delivery_format(5 << 20, Format::Unspecified).sends_whole_batch(&large));
+    let large_batch = LaneBatch { batch: Bytes::from(vec![0; 4 << 20]), ..stored_batch.clone() };
+    assert!(!delivery_format(0, Format::Unspecified).sends_whole_batch(&large_batch));
+    assert!(delivery_format(5 << 20, Format::Unspecified).sends_whole_batch(&large_batch));
     assert!(!delivery_format(5 << 20, Format::Events).sends_whole_batch(&stored_batch));
     let ResponsePart { response, credit } = batch_response(LANE, stored_batch, BASE_OFFSET);
-    assert_eq!(credit, size);
+    assert_eq!(credit, batch_bytes);
     assert!(
-        encoded_len(&response) <= size as usize + RESPONSE_OVERHEAD_BYTES,
+        encoded_len(&response) <= batch_bytes as usize + RESPONSE_OVERHEAD_BYTES,
         "with the largest numbers there are"
     );
 }
@@ -121,7 +121,7 @@ fn events_format_preserves_all_fields() {
     for (count, bytes, codec) in [(1, 0, Codec::None), (5000, 100, Codec::Lz4), (7, 1_000_000, Codec::None)] {
         let stored_batch = lane_batch(count, bytes, codec);
         for first_index in [0, count / 2] {
-            let mut next = first_index;
+            let mut next_event_index = first_index;
             for part in delivery_format(0, Format::Events)
                 .split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into()))
                 .unwrap()
@@ -139,19 +139,19 @@ fn events_format_preserves_all_fields() {
                 );
                 assert!(credit > 0 && !events.events.is_empty());
                 for stored in events.events {
-                    let expected = event(next, bytes);
+                    let expected = event(next_event_index, bytes);
                     assert_eq!(
                         (stored.offset, stored.timestamp_ms),
-                        (BASE_OFFSET.0 + u64::from(next), expected.timestamp.0)
+                        (BASE_OFFSET.0 + u64::from(next_event_index), expected.timestamp.0)
                     );
                     assert_eq!((stored.key, stored.value), (expected.key, expected.value));
                     let headers =
                         expected.headers.into_iter().map(|h| v1::Header { key: h.key, value: h.value });
                     assert_eq!(stored.headers, headers.collect::<Vec<_>>());
-                    next += 1;
+                    next_event_index += 1;
                 }
             }
-            assert_eq!(next, count);
+            assert_eq!(next_event_index, count);
         }
     }
 }
@@ -175,22 +175,23 @@ fn time_filter_omits_old_events_within_batch() {
         offsets
     };
     // The later an event is in the batch, the older it is.
-    let time = event(99, 0).timestamp.0;
-    let from_time = v1::SubscribeStart { from: Some(From::TimeMs(time)), ..Default::default() };
-    let time_filter = v1::SubscribeStart { not_before_ms: Some(time), ..Default::default() };
+    let min_time_ms = event(99, 0).timestamp.0;
+    let from_time = v1::SubscribeStart { from: Some(From::TimeMs(min_time_ms)), ..Default::default() };
+    let time_filter = v1::SubscribeStart { not_before_ms: Some(min_time_ms), ..Default::default() };
     for start in [from_time.clone(), time_filter] {
         assert_eq!(offsets(start.clone(), 0), (0..100).collect::<Vec<_>>());
         assert_eq!(offsets(start.clone(), 98), [98, 99]);
         assert!(offsets(start, 100).is_empty(), "no offsets are reported");
     }
-    let start_with_both_times = v1::SubscribeStart { not_before_ms: Some(time + 98), ..from_time.clone() };
+    let start_with_both_times =
+        v1::SubscribeStart { not_before_ms: Some(min_time_ms + 98), ..from_time.clone() };
     assert_eq!(offsets(start_with_both_times, 0), [0, 1]);
     assert_eq!(offsets(v1::SubscribeStart::default(), 0).len(), 1000, "without a time all come");
     // A batch reader filters events itself. Whole batches are skipped only if it sets `not_before_ms`.
     let as_batches = |start: &v1::SubscribeStart| DeliveryFormat::from_request(start).unwrap().time_filter();
     assert_eq!(as_batches(&from_time), TimeFilter(None));
-    let filtered = v1::SubscribeStart { not_before_ms: Some(time), ..from_time };
-    assert_eq!(as_batches(&filtered), TimeFilter(Some(Timestamp(time))));
+    let filtered = v1::SubscribeStart { not_before_ms: Some(min_time_ms), ..from_time };
+    assert_eq!(as_batches(&filtered), TimeFilter(Some(Timestamp(min_time_ms))));
 }
 
 #[test]
@@ -269,7 +270,7 @@ fn sends_oversized_event_alone() {
     };
     for format in [Format::Unspecified, Format::Events] {
         let parts = delivery_format(0, format).split(LANE, stored_batch.clone(), BASE_OFFSET).unwrap();
-        let summary = parts.map(|part| {
+        let part_summaries = parts.map(|part| {
             let response = part.unwrap().response;
             let events = match &response {
                 ResponseKind::Batch(batch) => decode(batch.batch.clone(), &Limits::STORED).unwrap().count(),
@@ -278,7 +279,7 @@ fn sends_oversized_event_alone() {
             };
             (events, encoded_len(&response) >> 20)
         });
-        assert_eq!(summary.collect::<Vec<_>>(), [(2, 0), (1, 5), (1, 0)], "{format:?}");
+        assert_eq!(part_summaries.collect::<Vec<_>>(), [(2, 0), (1, 5), (1, 0)], "{format:?}");
     }
 }
 

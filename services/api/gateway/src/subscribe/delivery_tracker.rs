@@ -112,12 +112,12 @@ mod tests {
 
     /// Returns the count and the sum, in seconds, of the end-to-end latency histogram.
     fn latency_count_and_sum(metrics: &Metrics) -> (String, String) {
-        let text = metrics.encode();
-        let value = |name: &str| {
-            let line = text.lines().find_map(|line| line.strip_prefix(name));
-            line.map(|value| value.trim().to_owned()).unwrap_or_default()
+        let metrics_text = metrics.encode();
+        let metric_value = |name: &str| {
+            let metric_line = metrics_text.lines().find_map(|metric_line| metric_line.strip_prefix(name));
+            metric_line.map(|metric_value| metric_value.trim().to_owned()).unwrap_or_default()
         };
-        (value("meridian_end_to_end_seconds_count"), value("meridian_end_to_end_seconds_sum"))
+        (metric_value("meridian_end_to_end_seconds_count"), metric_value("meridian_end_to_end_seconds_sum"))
     }
 
     #[test]

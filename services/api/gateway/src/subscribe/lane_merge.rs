@@ -43,7 +43,7 @@ pub(crate) struct LaneMerge {
     families: BTreeMap<(RegionId, u32), LaneFamily>,
     /// For each origin, the HLC after which all batches use the current partition count, so that its lanes stop waiting
     /// for each other.
-    merge_horizons: BTreeMap<Origin, Hlc>,
+    merge_end_hlcs: BTreeMap<Origin, Hlc>,
 }
 
 impl LaneMerge {
@@ -63,7 +63,7 @@ impl LaneMerge {
         let is_history_complete = past_partition_counts.len() < MAX_PARTITION_HISTORY;
         self.family_modulus =
             if is_history_complete { past_partition_counts.iter().copied().fold(partitions, gcd) } else { 1 };
-        self.merge_horizons.clear();
+        self.merge_end_hlcs.clear();
         let previous_heads: LaneFamily = std::mem::take(&mut self.families).into_values().flatten().collect();
         for &origin in origins {
             let is_restored =
@@ -73,9 +73,9 @@ impl LaneMerge {
             }
             for partition in (0..partitions).map(Partition) {
                 let lane = Lane { stream, partition, origin };
-                let key = self.family_key(lane);
+                let family_id = self.family_key(lane);
                 let head = previous_heads.get(&lane).copied().unwrap_or_default();
-                self.families.entry(key).or_default().insert(lane, head);
+                self.families.entry(family_id).or_default().insert(lane, head);
             }
         }
     }
@@ -107,30 +107,31 @@ impl LaneMerge {
     /// increase by then.
     pub fn record_batch(&mut self, lane: Lane, hlc: Hlc) {
         if self.is_added_partition(lane) {
-            let horizon = Hlc::at(Timestamp(hlc.time().0 + MAX_PUBLISHER_STALENESS_MS));
-            let earliest = self.merge_horizons.entry(lane.origin).or_insert(horizon);
-            *earliest = horizon.min(*earliest);
+            let merge_end_hlc = Hlc::at(Timestamp(hlc.time().0 + MAX_PUBLISHER_STALENESS_MS));
+            let earliest_end_hlc = self.merge_end_hlcs.entry(lane.origin).or_insert(merge_end_hlc);
+            *earliest_end_hlc = merge_end_hlc.min(*earliest_end_hlc);
         }
     }
 
     /// Returns whether the HLC after which an origin's lanes stop waiting for each other is known.
-    pub fn has_horizon(&self, origin: Origin) -> bool {
-        self.merge_horizons.contains_key(&origin)
+    pub fn has_merge_end(&self, origin: Origin) -> bool {
+        self.merge_end_hlcs.contains_key(&origin)
     }
 
-    /// Returns the position before which a lane's batches may be delivered, or `None` if there is no limit.
+    /// Returns the (HLC, partition) position at which this lane must stop and wait for other lanes with the same keys,
+    /// or `None` if it need not wait.
     pub fn barrier(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> Option<(Hlc, Partition)> {
         let family = self.families.get(&self.family_key(lane))?;
-        let horizon = self.merge_horizons.get(&lane.origin).copied().unwrap_or(Hlc(u64::MAX));
+        let merge_end_hlc = self.merge_end_hlcs.get(&lane.origin).copied().unwrap_or(Hlc(u64::MAX));
         let barriers = family.iter().filter_map(|(&other_lane, head)| {
             if other_lane.origin.incarnation < lane.origin.incarnation {
                 return unread(other_lane).map(|_| (Hlc::ZERO, Partition(0)));
             }
-            if other_lane == lane || other_lane.origin != lane.origin || head.hlc > horizon {
+            if other_lane == lane || other_lane.origin != lane.origin || head.hlc > merge_end_hlc {
                 return None;
             }
             let hlc = unread(other_lane)?.max(head.hlc);
-            (hlc <= horizon).then_some((hlc, other_lane.partition))
+            (hlc <= merge_end_hlc).then_some((hlc, other_lane.partition))
         });
         barriers.min()
     }
@@ -182,8 +183,9 @@ impl LaneMerge {
     pub fn first_held_back(&self, lane: Lane) -> Option<Lane> {
         let held_back =
             self.families.get(&self.family_key(lane))?.iter().filter(|(_, head)| head.is_held_back);
-        let first = held_back.min_by_key(|(lane, head)| (lane.origin.incarnation, head.hlc, lane.partition));
-        first.map(|(lane, _)| *lane)
+        let earliest_held_back =
+            held_back.min_by_key(|(lane, head)| (lane.origin.incarnation, head.hlc, lane.partition));
+        earliest_held_back.map(|(lane, _)| *lane)
     }
 
     pub fn held_back_lanes(&self) -> impl Iterator<Item = Lane> + '_ {

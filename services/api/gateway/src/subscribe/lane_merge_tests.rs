@@ -79,14 +79,14 @@ fn delivers_older_incarnation_first_regardless_of_hlc() {
 }
 
 #[test]
-fn stops_at_horizon_and_resumes_on_next_increase() {
+fn merging_stops_after_staleness_period_and_resumes_on_next_increase() {
     let (mut merge, old_lane, added_lane) = (merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
-    let past_horizon_ms = 2 * MAX_PUBLISHER_STALENESS_MS;
-    assert_eq!(release(&mut merge, added_lane, &[5, past_horizon_ms + 9], &[old_lane]), 0);
-    assert_eq!(release(&mut merge, old_lane, &[1, past_horizon_ms], &[added_lane]), 1);
-    assert_eq!(release(&mut merge, added_lane, &[5, past_horizon_ms + 9], &[old_lane]), 2);
+    let after_staleness_ms = 2 * MAX_PUBLISHER_STALENESS_MS;
+    assert_eq!(release(&mut merge, added_lane, &[5, after_staleness_ms + 9], &[old_lane]), 0);
+    assert_eq!(release(&mut merge, old_lane, &[1, after_staleness_ms], &[added_lane]), 1);
+    assert_eq!(release(&mut merge, added_lane, &[5, after_staleness_ms + 9], &[old_lane]), 2);
     merge.update_lanes(STREAM, &[US], 3, &[1, 2]);
-    assert_eq!(release(&mut merge, added_lane, &[past_horizon_ms + 10], &[old_lane]), 0);
+    assert_eq!(release(&mut merge, added_lane, &[after_staleness_ms + 10], &[old_lane]), 0);
 }
 
 #[test]
@@ -100,16 +100,16 @@ fn open_transaction_holds_back_only_later_batches() {
 }
 
 #[test]
-fn waits_for_mirrored_lane_until_confirmed_past_horizon() {
+fn waits_for_mirrored_lane_until_confirmed_past_staleness_period() {
     let (mut merge, added_lane) = (merge(&[US], 2, &[1]), lane(US, 1));
-    let past_horizon_ms = 2 * MAX_PUBLISHER_STALENESS_MS;
-    let mut offer = |times: &[u64], confirmed| {
+    let after_staleness_ms = 2 * MAX_PUBLISHER_STALENESS_MS;
+    let mut release_batches = |times: &[u64], confirmed| {
         merge.release(added_lane, &batches(times), usize::MAX, |_| Some(hlc_at(confirmed)))
     };
-    assert_eq!(offer(&[5, 9], 0), 0);
-    assert_eq!(offer(&[5, 9], 7), 1);
-    assert_eq!(offer(&[9, past_horizon_ms], 10), 1);
-    assert_eq!(offer(&[past_horizon_ms, 2 * past_horizon_ms], past_horizon_ms), 2);
+    assert_eq!(release_batches(&[5, 9], 0), 0);
+    assert_eq!(release_batches(&[5, 9], 7), 1);
+    assert_eq!(release_batches(&[9, after_staleness_ms], 10), 1);
+    assert_eq!(release_batches(&[after_staleness_ms, 2 * after_staleness_ms], after_staleness_ms), 2);
 }
 
 #[test]

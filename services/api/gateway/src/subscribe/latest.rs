@@ -36,11 +36,13 @@ pub(crate) async fn latest_with_open_transactions(
         .shards_of_stream(row)
         .into_iter()
         .partition(|shard| shard.origin.region == local_origin.region);
-    let confirmed = gateway.reads().confirmed_extents(row.id, current_shards.chain(local_shards).collect());
-    let (confirmed, mirrored) = tokio::try_join!(confirmed, gateway.reads().extents(row.id, mirrored, None))?;
+    let confirmed_extents =
+        gateway.reads().confirmed_extents(row.id, current_shards.chain(local_shards).collect());
+    let (confirmed_extents, mirrored) =
+        tokio::try_join!(confirmed_extents, gateway.reads().extents(row.id, mirrored, None))?;
     let (mut cursor, mut open_transactions) = (Cursor::start(row.id), Vec::new());
-    for extent in confirmed.into_iter().chain(mirrored) {
-        cursor.set(extent.lane.origin, extent.lane.partition, extent.end);
+    for extent in confirmed_extents.into_iter().chain(mirrored) {
+        cursor.set(extent.lane.origin, extent.lane.partition, extent.end_offset);
         open_transactions
             .extend(gateway.reads().blocked_at(&extent).map(|blocked_offset| (extent.lane, blocked_offset)));
     }

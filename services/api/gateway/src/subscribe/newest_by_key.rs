@@ -23,10 +23,11 @@ use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
 /// Memory per key: a 16-byte hash and a 24-byte position, in a tree whose nodes are two thirds full.
 const BYTES_PER_KEY: u64 = 80;
-/// The smallest and largest single reservation. Reservations double, so that many readers of small streams use little
-/// memory.
+/// Minimum and maximum size of one memory reservation for the key index. Reservations start small and double, so that
+/// many readers of small streams use little memory.
 const RESERVATION_STEP_BYTES: (u64, u64) = (16 << 10, 1 << 20);
-/// Minimum period of already read events to index before a late event, because the next event is likely to be late too.
+/// When an event arrives late, already read events are indexed at least this far back before it, because the next event
+/// is likely to be late too.
 const MIN_LOOKBACK: Duration = Duration::from_secs(10);
 
 /// When and where an event was stored. Greater means newer. Ordered by HLC, with ties broken by origin, partition and
@@ -153,9 +154,9 @@ impl NewestByKey {
         let [high, low] = self.hashers.each_ref().map(|hasher| u128::from(hasher.hash_one(key)));
         let key = high << 64 | low;
         if let Some(newest) = self.newest_positions.get_mut(&key) {
-            let order = position.cmp(newest);
+            let ordering = position.cmp(newest);
             *newest = position.max(*newest);
-            return Ok(order);
+            return Ok(ordering);
         }
         self.reserve_key_memory()?;
         self.newest_positions.insert(key, position);
@@ -174,14 +175,14 @@ impl NewestByKey {
             self.permits.push(permit);
             return Ok(());
         }
-        let limit = self.budget.capacity();
+        let limit_bytes = self.budget.capacity();
         let message = format!(
             "not enough memory for latest_by_key: this reader tracks {key_count} keys at {BYTES_PER_KEY} bytes \
-             each, and the limit for all readers on this node is {limit} bytes. Raise \
+             each, and the limit for all readers on this node is {limit_bytes} bytes. Raise \
              limits.latest_by_key_bytes, or read without latest_by_key"
         );
         // Not OVERLOADED, because a retry would read all events again and would most likely fail too.
-        Err(ApiError::new(Reason::InvalidArgument, message).with("limit_bytes", limit))
+        Err(ApiError::new(Reason::InvalidArgument, message).with("limit_bytes", limit_bytes))
     }
 }
 

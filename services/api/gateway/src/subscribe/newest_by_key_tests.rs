@@ -20,11 +20,11 @@ struct LaneLog {
 impl LaneLog {
     fn random(lane: Lane, rng: &mut StdRng) -> Self {
         let (mut batches, mut event_count) = (Vec::new(), Vec::new());
-        let mut time = rng.random_range(0..20);
+        let mut time_step = rng.random_range(0..20);
         for _ in 0..rng.random_range(0..8) {
             // Use coarse steps, so that lanes often write at the same time.
-            time += rng.random_range(1..5);
-            let hlc = Hlc::at(Timestamp(time * 4_000)).0;
+            time_step += rng.random_range(1..5);
+            let hlc = Hlc::at(Timestamp(time_step * 4_000)).0;
             let base_offset = Offset(event_count.len() as u64);
             let mut builder = BatchBuilder::new(Codec::Lz4);
             for _ in 0..rng.random_range(1..5) {
@@ -35,7 +35,7 @@ impl LaneLog {
                 builder.push(&event).unwrap();
                 event_count.push((position, event));
             }
-            let event_count = builder.events();
+            let event_count = builder.event_count();
             let batch = stamped(builder.build().unwrap(), base_offset, LogEpoch(1));
             batches.push(LaneBatch {
                 base_offset,
@@ -82,12 +82,12 @@ fn applying_delivered_events_yields_final_state() {
         let mut rng = StdRng::seed_from_u64(seed);
         let logs = random_stream(&mut rng);
         let (mut key_values, mut read, mut starts_empty) = (BTreeMap::new(), vec![0; logs.len()], true);
-        let unread = |read: &[usize]| -> Vec<usize> {
+        let unfinished_logs = |read: &[usize]| -> Vec<usize> {
             (0..logs.len()).filter(|log| read[*log] < logs[*log].events.len()).collect()
         };
-        while !unread(&read).is_empty() {
-            // On each resume the region has at least what the reader has read. Those events are indexed only on
-            // demand.
+        while !unfinished_logs(&read).is_empty() {
+            // Each iteration resumes the reader in a region that has at least the events it has already read. Those
+            // events are indexed only when a late event requires it.
             let mut newest = NewestByKey::new(starts_empty, ByteBudget::new(1 << 20));
             let mut expected_newest: BTreeMap<Bytes, EventPosition> = BTreeMap::new();
             let (mut stored_counts, mut already_read) = (Vec::new(), Vec::new());
@@ -107,28 +107,30 @@ fn applying_delivered_events_yields_final_state() {
                         .map_or(0, |batch| batch.next_offset().0 as usize),
                 );
             }
-            let record = |expected_newest: &mut BTreeMap<Bytes, EventPosition>,
-                          (position, event): &(EventPosition, Event)| {
+            let record_newest = |expected_newest: &mut BTreeMap<Bytes, EventPosition>,
+                                 (position, event): &(EventPosition, Event)| {
                 if let Some(key) = &event.key {
                     let newest = expected_newest.entry(key.clone()).or_insert(*position);
                     *newest = (*newest).max(*position);
                 }
             };
             for (log, stored_counts) in logs.iter().zip(&stored_counts) {
-                log.events[..*stored_counts].iter().for_each(|event| record(&mut expected_newest, event));
+                log.events[..*stored_counts]
+                    .iter()
+                    .for_each(|event| record_newest(&mut expected_newest, event));
             }
 
             let mut delivered_keys = BTreeSet::new();
             for _ in 0..rng.random_range(1..60) {
-                let unread = unread(&read);
-                if unread.is_empty() {
+                let unfinished_logs = unfinished_logs(&read);
+                if unfinished_logs.is_empty() {
                     break;
                 }
-                let log = unread[rng.random_range(0..unread.len())];
+                let log = unfinished_logs[rng.random_range(0..unfinished_logs.len())];
                 let stored = &logs[log].events[read[log]];
                 let was_stored = read[log] < stored_counts[log];
                 read[log] += 1;
-                record(&mut expected_newest, stored);
+                record_newest(&mut expected_newest, stored);
                 let (position, event) = stored;
                 if let Some(since) = newest.required_lookback(position.hlc) {
                     let lookback_batches = already_read.iter().filter(|(_, batch)| Hlc(batch.hlc) >= since);
@@ -162,7 +164,7 @@ fn applying_delivered_events_yields_final_state() {
 fn keys_reserve_and_release_budget() {
     const BUDGET_BYTES: u64 = 64 << 10;
     let budget = ByteBudget::new(BUDGET_BYTES);
-    let fill = || {
+    let fill_until_rejected = || {
         let mut newest = NewestByKey::new(true, budget.clone());
         let rejection = (0_u64..).find_map(|number| {
             let event = Event { key: Some(number.to_be_bytes().to_vec().into()), ..Event::default() };
@@ -170,14 +172,14 @@ fn keys_reserve_and_release_budget() {
         });
         (newest, rejection.unwrap())
     };
-    let (full_index, error) = fill();
+    let (full_index, error) = fill_until_rejected();
     assert_eq!(error.reason, Reason::InvalidArgument);
     assert!(error.message.contains("limits.latest_by_key_bytes"), "{error}");
     assert_eq!(
         (full_index.newest_positions.len() as u64, budget.used_bytes()),
         (BUDGET_BYTES / BYTES_PER_KEY, BUDGET_BYTES)
     );
-    assert!(fill().0.newest_positions.is_empty(), "the first has it all");
+    assert!(fill_until_rejected().0.newest_positions.is_empty(), "the first has it all");
     drop(full_index);
     assert_eq!(budget.used_bytes(), 0);
 }

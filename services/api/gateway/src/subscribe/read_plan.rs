@@ -174,22 +174,22 @@ impl ReadPlan {
         let is_selected = self.partition_filter.is_empty() || self.partition_filter.contains(&lane.partition);
         let is_followed =
             lane.stream == self.cursor.stream && lane.partition.0 < *followed_partitions && is_selected;
-        let no = shard_of(lane.stream, lane.partition, *shards);
-        is_followed.then_some(ShardId { origin: lane.origin, no })
+        let shard_number = shard_of(lane.stream, lane.partition, *shards);
+        is_followed.then_some(ShardId { origin: lane.origin, no: shard_number })
     }
 
     /// Chooses a shard's source and returns the change, if any. A new source is not read until [`ReadPlan::on_served`]
     /// is called.
-    pub fn update_source(&mut self, id: ShardId, holders: &ReadableReplicas) -> Option<SourceChange> {
+    pub fn update_source(&mut self, id: ShardId, replicas: &ReadableReplicas) -> Option<SourceChange> {
         let shard = self.shards.get_mut(&id)?;
-        if shard.leader != holders.leader {
-            shard.leader = holders.leader;
+        if shard.leader != replicas.leader {
+            shard.leader = replicas.leader;
             // A previously excluded node may serve the shard now that it is the leader.
-            shard.excluded_nodes.retain(|node| Some(*node) != holders.leader);
+            shard.excluded_nodes.retain(|node| Some(*node) != replicas.leader);
         }
-        let to = choose_source(shard.source, holders, &shard.excluded_nodes);
+        let to = choose_source(shard.source, replicas, &shard.excluded_nodes);
         if to == ReadSource::Unavailable {
-            // Try every node again next time.
+            // No replica is left to read from, so try all nodes again at the next update.
             shard.excluded_nodes.clear();
         }
         let from = std::mem::replace(&mut shard.source, to);
@@ -307,7 +307,8 @@ impl ReadPlan {
             self.cursor.set(lane.origin, lane.partition, next);
         }
         let is_behind = self.is_behind(lane, end) || (next == from && from < end);
-        // An open transaction shortens the end of a read, which does not mean that the source lags.
+        // A read that stops at an open transaction reports a lower end offset, but that does not mean that the replica
+        // lags.
         if is_behind && !self.blocked_lanes.contains_key(&lane) {
             self.lagging_lanes.insert(lane);
         } else {
@@ -344,7 +345,7 @@ impl ReadPlan {
         self.shard(lane).is_some_and(|shard| !self.unconfirmed_shards.contains(&shard))
     }
 
-    /// Whether a lane is read and may have events that were not sent, other than those behind an open transaction.
+    /// Whether a subscribed lane may have unsent events. Events behind an open transaction do not count.
     pub fn may_have_more(&self, lane: Lane) -> bool {
         self.queued_lanes.contains(&lane)
             || self.lagging_lanes.contains(&lane)

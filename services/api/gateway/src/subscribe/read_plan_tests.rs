@@ -11,9 +11,9 @@ use super::*;
 const STREAM: StreamId = StreamId(7);
 const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
 const SHARDS: u16 = 4;
-const A: NodeId = NodeId(1);
-const B: NodeId = NodeId(2);
-const C: NodeId = NodeId(3);
+const NODE_A: NodeId = NodeId(1);
+const NODE_B: NodeId = NodeId(2);
+const NODE_C: NodeId = NodeId(3);
 
 fn lane(partition: u32) -> Lane {
     Lane { stream: STREAM, partition: Partition(partition), origin: ORIGIN }
@@ -39,7 +39,7 @@ fn remote_replicas(leader: Option<NodeId>, others: &[NodeId]) -> ReadableReplica
 }
 
 fn local_replica() -> ReadableReplicas {
-    ReadableReplicas { is_locally_readable: true, ..remote_replicas(Some(A), &[A, B]) }
+    ReadableReplicas { is_locally_readable: true, ..remote_replicas(Some(NODE_A), &[NODE_A, NODE_B]) }
 }
 
 fn batch(base: u64, event_count: u32) -> LaneBatch {
@@ -59,15 +59,27 @@ fn first_offsets(new_batches: &NewBatches) -> Vec<u64> {
 #[test]
 fn prefers_local_then_leader_then_current_source() {
     let excluded = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<_>>();
-    let all = remote_replicas(Some(B), &[A, B, C]);
-    assert_eq!(choose_source(ReadSource::Peer(A), &local_replica(), &excluded(&[])), ReadSource::Local);
-    assert_eq!(choose_source(ReadSource::Peer(A), &all, &excluded(&[])), ReadSource::Peer(B));
-    assert_eq!(choose_source(ReadSource::Peer(C), &all, &excluded(&[B])), ReadSource::Peer(C));
-    assert_eq!(choose_source(ReadSource::Unavailable, &all, &excluded(&[B])), ReadSource::Peer(A));
-    assert_eq!(choose_source(ReadSource::Unavailable, &all, &excluded(&[A, B])), ReadSource::Peer(C));
+    let all_replicas = remote_replicas(Some(NODE_B), &[NODE_A, NODE_B, NODE_C]);
+    assert_eq!(choose_source(ReadSource::Peer(NODE_A), &local_replica(), &excluded(&[])), ReadSource::Local);
     assert_eq!(
-        choose_source(ReadSource::Peer(A), &remote_replicas(None, &[B]), &excluded(&[])),
-        ReadSource::Peer(B),
+        choose_source(ReadSource::Peer(NODE_A), &all_replicas, &excluded(&[])),
+        ReadSource::Peer(NODE_B)
+    );
+    assert_eq!(
+        choose_source(ReadSource::Peer(NODE_C), &all_replicas, &excluded(&[NODE_B])),
+        ReadSource::Peer(NODE_C)
+    );
+    assert_eq!(
+        choose_source(ReadSource::Unavailable, &all_replicas, &excluded(&[NODE_B])),
+        ReadSource::Peer(NODE_A)
+    );
+    assert_eq!(
+        choose_source(ReadSource::Unavailable, &all_replicas, &excluded(&[NODE_A, NODE_B])),
+        ReadSource::Peer(NODE_C)
+    );
+    assert_eq!(
+        choose_source(ReadSource::Peer(NODE_A), &remote_replicas(None, &[NODE_B]), &excluded(&[])),
+        ReadSource::Peer(NODE_B),
         "it has left"
     );
     assert_eq!(
@@ -80,16 +92,16 @@ fn prefers_local_then_leader_then_current_source() {
 fn waits_for_source_to_confirm_before_reading() {
     let mut plan = plan(1);
     assert!(!plan.has_due_lanes() && !plan.has_caught_up() && plan.needs_source());
-    let change = plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B]));
-    assert_eq!(change, Some(SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(A) }));
+    let change = plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B]));
+    assert_eq!(change, Some(SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(NODE_A) }));
     assert!(!plan.has_due_lanes() && !plan.has_caught_up() && !plan.needs_source());
-    plan.on_append(lane(0), ReadSource::Peer(A));
-    plan.on_served(shard(0), ReadSource::Peer(B));
+    plan.on_append(lane(0), ReadSource::Peer(NODE_A));
+    plan.on_served(shard(0), ReadSource::Peer(NODE_B));
     assert!(!plan.has_due_lanes(), "another replica has been queried");
-    plan.on_served(shard(0), ReadSource::Peer(A));
+    plan.on_served(shard(0), ReadSource::Peer(NODE_A));
     assert!(!plan.has_caught_up());
     let due = plan.next_read().unwrap();
-    assert_eq!((due.lane, due.from_offset, due.source), (lane(0), Offset(0), ReadSource::Peer(A)));
+    assert_eq!((due.lane, due.from_offset, due.source), (lane(0), Offset(0), ReadSource::Peer(NODE_A)));
     assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(0, 3)], Offset(5))), [0]);
     assert!(plan.has_due_lanes(), "there is more");
     assert_eq!(plan.next_read().unwrap().from_offset, Offset(3));
@@ -100,27 +112,27 @@ fn waits_for_source_to_confirm_before_reading() {
 #[test]
 fn failover_drops_duplicates_and_waits_for_lagging_replica() {
     let mut plan = plan(1);
-    let holders = remote_replicas(Some(A), &[A, B]);
+    let holders = remote_replicas(Some(NODE_A), &[NODE_A, NODE_B]);
     let _ = plan.update_source(shard(0), &holders);
-    plan.on_served(shard(0), ReadSource::Peer(A));
+    plan.on_served(shard(0), ReadSource::Peer(NODE_A));
     let _ = plan.next_read().unwrap();
     assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(0, 4), batch(4, 4)], Offset(8))), [0, 4]);
     assert!(plan.has_caught_up());
 
-    plan.on_node_lost(A);
+    plan.on_node_lost(NODE_A);
     assert!(!plan.has_caught_up());
     let change = plan.update_source(shard(0), &holders).unwrap();
     assert_eq!(
         change,
-        SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(B) },
+        SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(NODE_B) },
         "a lost node is tried last"
     );
-    plan.on_served(shard(0), ReadSource::Peer(B));
+    plan.on_served(shard(0), ReadSource::Peer(NODE_B));
     assert_eq!(plan.next_read().unwrap().from_offset, Offset(8));
     // The new source has fewer events than were delivered, so the reader has not caught up.
     assert_eq!(plan.apply_read(lane(0), vec![], Offset(6)), NewBatches::default());
     assert!(!plan.has_due_lanes() && !plan.has_caught_up());
-    plan.on_append(lane(0), ReadSource::Peer(B));
+    plan.on_append(lane(0), ReadSource::Peer(NODE_B));
     let _ = plan.next_read().unwrap();
     // The new source has different batch boundaries. Delivered events must not be repeated.
     let new_batches = plan.apply_read(lane(0), vec![batch(0, 6), batch(6, 6)], Offset(12));
@@ -134,17 +146,17 @@ fn reports_missing_offsets_as_gaps() {
     let _ = plan.update_source(shard(0), &local_replica());
     plan.on_served(shard(0), ReadSource::Local);
     let _ = plan.next_read();
-    let gap = |at, next| Some(Gap { first_offset: Offset(at), next_offset: Offset(next) });
+    let expected_gap = |at, next| Some(Gap { first_offset: Offset(at), next_offset: Offset(next) });
     // Batches after a second gap wait for the next read, so that gaps are reported in order.
     let new_batches = plan.apply_read(lane(0), vec![batch(10, 2), batch(15, 1)], Offset(16));
-    assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![10], gap(0, 10)));
+    assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![10], expected_gap(0, 10)));
     assert_eq!(plan.next_read().map(|due| due.from_offset), Some(Offset(12)));
     let new_batches = plan.apply_read(lane(0), vec![batch(15, 1)], Offset(16));
-    assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![15], gap(12, 15)));
+    assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![15], expected_gap(12, 15)));
     assert!(plan.has_caught_up());
     // No events are retained up to the end of the lane.
     let new_batches = plan.apply_read(lane(0), vec![LaneBatch::gap_before(Offset(20))], Offset(20));
-    assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![], gap(16, 20)));
+    assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![], expected_gap(16, 20)));
     assert_eq!(plan.cursor().next(ORIGIN, Partition(0)), Offset(20));
     assert!(plan.has_caught_up());
 }
@@ -164,11 +176,11 @@ fn unreadable_lane_is_retried_and_not_caught_up() {
     );
     plan.mark_behind(lane(0));
     // The source changes in the meantime. The lane is read once the new source confirms.
-    let _ = plan.update_source(shard(0), &remote_replicas(Some(B), &[B]));
+    let _ = plan.update_source(shard(0), &remote_replicas(Some(NODE_B), &[NODE_B]));
     plan.requeue(lane(0));
     assert!(!plan.has_due_lanes());
-    plan.on_served(shard(0), ReadSource::Peer(B));
-    assert_eq!(plan.next_read().map(|due| due.source), Some(ReadSource::Peer(B)));
+    plan.on_served(shard(0), ReadSource::Peer(NODE_B));
+    assert_eq!(plan.next_read().map(|due| due.source), Some(ReadSource::Peer(NODE_B)));
     let new_batches = plan.apply_read(lane(0), vec![batch(0, 5)], Offset(5));
     assert_eq!((first_offsets(&new_batches), plan.has_caught_up()), (vec![0], true));
 }
@@ -189,21 +201,25 @@ fn cursor_beyond_end_waits() {
 #[test]
 fn retries_excluded_node_when_leader_or_all_failed() {
     let mut plan = plan(1);
-    let holders = remote_replicas(None, &[A, B]);
-    assert_eq!(plan.update_source(shard(0), &holders).unwrap().to, ReadSource::Peer(A));
-    plan.on_not_served(shard(0), A);
-    assert_eq!(plan.update_source(shard(0), &holders).unwrap().to, ReadSource::Peer(B));
+    let holders = remote_replicas(None, &[NODE_A, NODE_B]);
+    assert_eq!(plan.update_source(shard(0), &holders).unwrap().to, ReadSource::Peer(NODE_A));
+    plan.on_not_served(shard(0), NODE_A);
+    assert_eq!(plan.update_source(shard(0), &holders).unwrap().to, ReadSource::Peer(NODE_B));
     assert_eq!(
-        plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])).unwrap().to,
-        ReadSource::Peer(A)
+        plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B])).unwrap().to,
+        ReadSource::Peer(NODE_A)
     );
-    plan.on_not_served(shard(0), A);
-    plan.on_not_served(shard(0), B);
-    assert_eq!(plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])), None, "nobody is left");
+    plan.on_not_served(shard(0), NODE_A);
+    plan.on_not_served(shard(0), NODE_B);
+    assert_eq!(
+        plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B])),
+        None,
+        "nobody is left"
+    );
     assert!(plan.needs_source());
     assert_eq!(
-        plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])).unwrap().to,
-        ReadSource::Peer(A)
+        plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B])).unwrap().to,
+        ReadSource::Peer(NODE_A)
     );
 }
 
@@ -218,8 +234,8 @@ fn reads_new_partitions_and_origins_from_start() {
     let _ = plan.apply_read(lane(0), vec![], Offset(0));
     assert!(plan.has_caught_up());
     plan.add_lanes(ORIGIN, SHARDS, 40);
-    let restored = Origin { incarnation: Incarnation(2), ..ORIGIN };
-    plan.add_lanes(restored, SHARDS, 40);
+    let restored_origin = Origin { incarnation: Incarnation(2), ..ORIGIN };
+    plan.add_lanes(restored_origin, SHARDS, 40);
     assert!(!plan.has_caught_up());
     for shard in plan.shards() {
         let _ = plan.update_source(shard, &local_replica());
@@ -237,7 +253,7 @@ fn reads_new_partitions_and_origins_from_start() {
 // --- Property test: nodes join, leave and lag, and their reports arrive late or twice. ---
 
 const PARTITIONS: u32 = 5;
-const NODES: [NodeId; 3] = [A, B, C];
+const NODES: [NodeId; 3] = [NODE_A, NODE_B, NODE_C];
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -267,7 +283,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => (0..PARTITIONS, prop::collection::vec(1u32..4, 1..4)).prop_map(|(p, sizes)| Step::Publish(p, sizes)),
         4 => (source(), 0..PARTITIONS, 1usize..4).prop_map(|(source, p, n)| Step::Replicate(source, p, n)),
-        1 => (0..SHARDS, prop::collection::vec(source(), 0..3)).prop_map(|(shard, set)| Step::SetReplicas(shard, set)),
+        1 => (0..SHARDS, prop::collection::vec(source(), 0..3)).prop_map(|(shard, replica_set)| Step::SetReplicas(shard, replica_set)),
         1 => (node(), any::<bool>()).prop_map(|(node, is_reachable)| Step::SetReachable(node, is_reachable)),
         3 => Just(Step::UpdateSources),
         4 => source().prop_map(Step::Report),
@@ -295,7 +311,7 @@ impl RegionModel {
             published_batches: (0..PARTITIONS).map(|partition| (partition, Vec::new())).collect(),
             replicated_counts: BTreeMap::new(),
             replica_sets: (0..SHARDS)
-                .map(|no| (no, vec![ReadSource::Peer(A), ReadSource::Peer(B)]))
+                .map(|no| (no, vec![ReadSource::Peer(NODE_A), ReadSource::Peer(NODE_B)]))
                 .collect(),
             reachable_nodes: NODES.into(),
             delivered_offsets: BTreeMap::new(),
@@ -310,16 +326,16 @@ impl RegionModel {
         }
     }
 
-    fn holders(&self, shard: ShardId) -> ReadableReplicas {
-        let set = &self.replica_sets[&shard.no.0];
+    fn readable_replicas(&self, shard: ShardId) -> ReadableReplicas {
+        let replica_set = &self.replica_sets[&shard.no.0];
         let node = |source: &ReadSource| match source {
             ReadSource::Peer(node) if self.reachable_nodes.contains(node) => Some(*node),
             _ => None,
         };
-        let live_peers: Vec<NodeId> = set.iter().filter_map(node).collect();
-        let leader = set.first().and_then(node);
+        let live_peers: Vec<NodeId> = replica_set.iter().filter_map(node).collect();
+        let leader = replica_set.first().and_then(node);
         ReadableReplicas {
-            is_locally_readable: set.contains(&ReadSource::Local),
+            is_locally_readable: replica_set.contains(&ReadSource::Local),
             leader,
             members: live_peers.clone(),
             live_peers,
@@ -342,7 +358,7 @@ impl RegionModel {
 
     fn update_sources(&mut self) {
         for shard in self.plan.shards() {
-            let change = self.plan.update_source(shard, &self.holders(shard));
+            let change = self.plan.update_source(shard, &self.readable_replicas(shard));
             if let Some(SourceChange { to: ReadSource::Local, .. }) = change {
                 self.plan.on_served(shard, ReadSource::Local);
             }
@@ -374,15 +390,16 @@ impl RegionModel {
             return true;
         }
         let stored = &self.published_batches[&partition][..self.batch_count(due.source, partition)];
-        let first =
+        let first_new_index =
             stored.iter().position(|batch| batch.next_offset() > due.from_offset).unwrap_or(stored.len());
-        let read = &stored[first.saturating_sub(overlap)..(first + batches).min(stored.len())];
+        let read =
+            &stored[first_new_index.saturating_sub(overlap)..(first_new_index + batches).min(stored.len())];
         let (read, end) = (read.to_vec(), self.end(due.source, partition));
         let new_batches = self.plan.apply_read(due.lane, read, end);
         assert_eq!(new_batches.gap, None);
         let delivered = self.delivered_offsets.entry(partition).or_insert(0);
-        for (batch, first) in new_batches.batches {
-            assert_eq!(first.0, *delivered, "no gap and no twin");
+        for (batch, first_new_index) in new_batches.batches {
+            assert_eq!(first_new_index.0, *delivered, "no gap and no twin");
             *delivered = batch.next_offset().0;
         }
         true
@@ -401,7 +418,7 @@ impl RegionModel {
                 let stored = self.replicated_counts.entry((source, partition)).or_insert(0);
                 *stored = (*stored + batches).min(published_count);
             }
-            Step::SetReplicas(shard, set) => drop(self.replica_sets.insert(shard, set)),
+            Step::SetReplicas(shard, replica_set) => drop(self.replica_sets.insert(shard, replica_set)),
             Step::SetReachable(node, true) => drop(self.reachable_nodes.insert(node)),
             Step::SetReachable(node, false) => {
                 self.reachable_nodes.remove(&node);
@@ -441,24 +458,24 @@ proptest! {
         // Heal the cluster: every shard has a replica, and every replica has all events.
         model.reachable_nodes = NODES.into();
         for no in 0..SHARDS {
-            let set = model.replica_sets.get_mut(&no).unwrap();
-            if set.is_empty() {
-                set.push(ReadSource::Peer(C));
+            let replica_set = model.replica_sets.get_mut(&no).unwrap();
+            if replica_set.is_empty() {
+                replica_set.push(ReadSource::Peer(NODE_C));
             }
         }
         for partition in 0..PARTITIONS {
-            for source in [ReadSource::Local, ReadSource::Peer(A), ReadSource::Peer(B), ReadSource::Peer(C)] {
+            for source in [ReadSource::Local, ReadSource::Peer(NODE_A), ReadSource::Peer(NODE_B), ReadSource::Peer(NODE_C)] {
                 model.replicated_counts.insert((source, partition), model.published_batches[&partition].len());
             }
         }
         for _ in 0..4 {
             model.update_sources();
-            for source in [ReadSource::Local, ReadSource::Peer(A), ReadSource::Peer(B), ReadSource::Peer(C)] {
+            for source in [ReadSource::Local, ReadSource::Peer(NODE_A), ReadSource::Peer(NODE_B), ReadSource::Peer(NODE_C)] {
                 model.report(source);
             }
         }
         model.update_sources();
-        for source in [ReadSource::Local, ReadSource::Peer(A), ReadSource::Peer(B), ReadSource::Peer(C)] {
+        for source in [ReadSource::Local, ReadSource::Peer(NODE_A), ReadSource::Peer(NODE_B), ReadSource::Peer(NODE_C)] {
             model.report(source);
         }
         while model.read(2, 1, false) {}
@@ -483,12 +500,12 @@ fn blocked_reader_catches_up_and_gets_gap_after_skip() {
     assert!(plan.has_caught_up(), "the end that the first read showed is out of reach");
     assert_eq!(plan.blocked_lanes().collect::<Vec<_>>(), [(lane(0), Offset(3), Hlc(1))]);
 
-    let skipped = || {
+    let skipped_batches = || {
         vec![LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) }]
     };
-    plan.update_blocked(lane(0), &skipped());
+    plan.update_blocked(lane(0), &skipped_batches());
     assert_eq!(
-        plan.apply_read(lane(0), skipped(), Offset(9)).gap,
+        plan.apply_read(lane(0), skipped_batches(), Offset(9)).gap,
         Some(Gap { first_offset: Offset(3), next_offset: Offset(5) })
     );
     assert_eq!(plan.blocked_lanes().count(), 0);
@@ -497,7 +514,7 @@ fn blocked_reader_catches_up_and_gets_gap_after_skip() {
     let mut late_plan = self::plan(1);
     late_plan.allow_any_start();
     assert_eq!(
-        late_plan.apply_read(lane(0), skipped(), Offset(9)).gap,
+        late_plan.apply_read(lane(0), skipped_batches(), Offset(9)).gap,
         Some(Gap { first_offset: Offset(0), next_offset: Offset(5) })
     );
 }

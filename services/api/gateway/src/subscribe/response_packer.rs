@@ -23,7 +23,7 @@ pub(crate) struct ResponsePacker {
     buffer: Vec<u8>,
     /// The memory permit for all batches that were not sent yet.
     permit: BytePermit,
-    /// The part of `permit` that is released with the next chunk.
+    /// Bytes of the memory reservation that are released with the next chunk of responses.
     packed_bytes: u64,
     /// Estimate of the bytes still to be added for the current lane.
     expected_bytes: usize,
@@ -60,11 +60,11 @@ impl ResponsePacker {
         self.flush_skip(None);
         let is_full = !self.buffer.is_empty() && self.buffer.len() + bytes > MAX_CHUNK_BYTES;
         let full_chunk = if is_full { self.take() } else { None };
-        let size = bytes + RESPONSE_OVERHEAD_BYTES;
+        let response_bytes = bytes + RESPONSE_OVERHEAD_BYTES;
         if self.buffer.is_empty() {
-            self.buffer.reserve(self.expected_bytes.min(MAX_CHUNK_BYTES).max(size));
+            self.buffer.reserve(self.expected_bytes.min(MAX_CHUNK_BYTES).max(response_bytes));
         }
-        self.expected_bytes = self.expected_bytes.saturating_sub(size);
+        self.expected_bytes = self.expected_bytes.saturating_sub(response_bytes);
         let response = v1::SubscribeResponse { response: Some(response) };
         meridian_wire::append_grpc_frame(&response, &mut self.buffer);
         if let Some((_, content_bytes)) = &mut self.share_start {

@@ -37,7 +37,7 @@ fn random_batches(rng: &mut StdRng) -> Vec<LaneBatch> {
             builder.push(&Event { value, timestamp, ..Event::default() }).unwrap();
         }
         let base_offset = batches.last().map_or(Offset(0), LaneBatch::next_offset);
-        let event_count = builder.events();
+        let event_count = builder.event_count();
         let batch = stamped(builder.build().unwrap(), base_offset, LogEpoch(1));
         batches.push(LaneBatch {
             base_offset,
@@ -80,19 +80,19 @@ fn encode_shared(
     format: DeliveryFormat,
     batches: &[LaneBatch],
 ) -> (ReaderOutput, usize) {
-    let form = format.shared_form().map(|form| (LANE, form));
+    let cache_key = format.shared_form().map(|cache_key| (LANE, cache_key));
     let selections: Vec<_> =
         batches.iter().map(|batch| BatchSelection::Deliver(batch.clone(), batch.base_offset)).collect();
     let mut packer = ResponsePacker::default();
     packer.start_lane(BytePermit::default(), batches.iter().map(|batch| batch.batch.len()).sum());
     let (mut sent_bytes, mut credit, mut index, mut encoded_batches) = (Vec::new(), 0, 0, 0);
     loop {
-        if let Some(form) = form {
-            let copied = packer.add_shared(stream_readers, form, &selections[index..]);
+        if let Some(cache_key) = cache_key {
+            let copied = packer.add_shared(stream_readers, cache_key, &selections[index..]);
             (credit, index) = (credit + copied.credit, index + copied.batch_count);
         }
         let Some(batch) = batches.get(index) else { break };
-        if form.is_some() {
+        if cache_key.is_some() {
             packer.start_sharing();
         }
         for part in parts(format, batch) {
@@ -100,8 +100,8 @@ fn encode_shared(
             let chunk = packer.add(part.response, part.credit as usize);
             sent_bytes.extend(chunk.into_iter().flat_map(|(chunk, _)| chunk));
         }
-        if let Some(form) = form {
-            packer.finish_sharing(stream_readers, form, (batch.base_offset, batch.next_offset()));
+        if let Some(cache_key) = cache_key {
+            packer.finish_sharing(stream_readers, cache_key, (batch.base_offset, batch.next_offset()));
         }
         (index, encoded_batches) = (index + 1, encoded_batches + 1);
     }

@@ -57,9 +57,9 @@ use meridian_transport::response_stream::{FinalStatus, ResponseStream, response_
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to retry finding a source for shards that have none.
 const SOURCE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Minimum time between two caught-up marks.
+/// Minimum time between two messages (marks) that tell the reader that it has caught up.
 const MIN_MARK_INTERVAL: Duration = Duration::from_millis(100);
-/// A cursor up to this size needs no permit, because the fixed allowance per subscription covers it.
+/// A cursor up to this size needs no memory reservation, because the fixed allowance per subscription covers it.
 const UNMETERED_CURSOR_BYTES: usize = 64 * 1024;
 /// Bytes of memory per byte of cursor, covering its received, decoded and re-encoded forms.
 const CURSOR_MEMORY_FACTOR: u64 = 6;
@@ -177,7 +177,7 @@ async fn spawn_subscription(
         notify: Arc::default(),
         repairs: PendingRepairs::default(),
         gaps: BTreeMap::new(),
-        holdings: Arc::default(),
+        remote_ranges: Arc::default(),
         reported_stalls: Vec::new(),
         caught_up_sent: false,
         caught_up_sent_at: None,
@@ -196,9 +196,10 @@ async fn spawn_subscription(
     subscription.seek_start(&stream, start.from).await?;
     subscription.update_lanes(&stream);
     meter_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
-    // One message waits for the connection while the next is read. A longer queue would only take memory.
-    let slow_timeout = subscription.gateway.config().slow_reader_timeout;
-    let (out, response_rx, final_status) = response_stream::<ResponseChunk>(1, reset, slow_timeout);
+    // The response queue has one slot: one message waits for the connection while the next is read. A longer queue
+    // would only take memory.
+    let slow_reader_timeout = subscription.gateway.config().slow_reader_timeout;
+    let (out, response_rx, final_status) = response_stream::<ResponseChunk>(1, reset, slow_reader_timeout);
     tokio::spawn(subscription.run(credits, out, stream.settings.partitions));
     Ok((response_rx, final_status))
 }
@@ -216,12 +217,12 @@ struct Subscription {
     row: Arc<StreamRow>,
     plan: ReadPlan,
     format: DeliveryFormat,
-    /// Keeps each event key's order across lanes. `None` if the reader or `key_index` does that.
+    /// Keeps the events of each key in order across lanes. `None` if the reader or `key_index` handles that ordering.
     merge: Option<MergeState>,
     /// Set if the reader wants only the latest event of each key.
     key_index: Option<KeyIndex>,
-    /// Remaining credit in bytes. An oversized batch makes it negative until the reader repays it. Otherwise each such
-    /// batch would widen the window permanently.
+    /// Remaining flow-control credit in bytes. An oversized batch makes it negative until the reader grants more.
+    /// Clamping at zero would let each such batch raise the bytes in flight permanently.
     credit_bytes: i64,
     /// Watches the local replicas for new events.
     local_watch: LaneWatch,
@@ -232,10 +233,10 @@ struct Subscription {
     repairs: PendingRepairs,
     /// Lanes that are temporarily read from another region.
     gaps: BTreeMap<Lane, LocalGap>,
-    holdings: Arc<RemoteRangesCache>,
+    remote_ranges: Arc<RemoteRangesCache>,
     /// The stalled transactions reported in the last mark (progress message) sent to the reader.
     reported_stalls: Vec<v1::StalledTransaction>,
-    /// Whether a caught-up mark was sent and no events have followed it.
+    /// Whether the reader was told that it has caught up, and no events were sent since.
     caught_up_sent: bool,
     caught_up_sent_at: Option<Instant>,
     /// State shared by all readers of this stream on this node.
@@ -245,10 +246,10 @@ struct Subscription {
     /// Batches whose last response is in `packer`. Their latency is recorded once it is sent.
     delivery_trackers: Vec<DeliveryTracker>,
     started_at: Timestamp,
-    /// When a cursor was last sent in a mark.
+    /// When the reader was last sent a mark (a progress message with its cursor).
     last_mark_at: Instant,
     last_sent_at: Instant,
-    /// The permit for a large cursor.
+    /// The memory reservation for a large cursor.
     cursor_permit: BytePermit,
     /// The subscription's current wait while it is over a quota.
     quota_throttle: Option<Throttle>,
@@ -273,8 +274,8 @@ impl Subscription {
     /// Chooses the replica from which each shard is read.
     fn update_sources(&mut self) {
         for shard in self.plan.shards() {
-            let holders = self.gateway.region().readable_replicas(shard);
-            if let Some(change) = self.plan.update_source(shard, &holders) {
+            let replicas = self.gateway.region().readable_replicas(shard);
+            if let Some(change) = self.plan.update_source(shard, &replicas) {
                 self.switch_source(shard, change);
             }
         }
@@ -339,8 +340,8 @@ impl Subscription {
         self.plan.has_caught_up() && !self.caught_up_sent && self.gateway.is_ready()
     }
 
-    /// Returns the earliest time for the next caught-up mark. Marks list every lane and are too large to send with each
-    /// batch.
+    /// Returns the earliest time at which the reader may next be told that it has caught up. That message (a mark)
+    /// lists every lane, so it is too large to send with each batch.
     fn next_mark_at(&self) -> Instant {
         self.caught_up_sent_at.map_or_else(Instant::now, |at| at + MIN_MARK_INTERVAL)
     }
@@ -440,15 +441,18 @@ impl Subscription {
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut extents = self.gateway.reads().extents(self.stream, shards, None).await.unwrap_or_default();
         if self.key_index.is_some() {
-            // Start lanes that retention trimmed unevenly at offset 0, so that the reader gets a gap. If the check
-            // fails, start all lanes there.
+            // A lane may have dropped an event that is newer than a stored event with the same key in another lane.
+            // Start such lanes at offset 0, so that the reader is told of the gap. If the check fails, start all lanes
+            // at 0.
             let uneven_lanes = Box::pin(unevenly_dropped_lanes(&self.gateway, row, &extents)).await;
             extents.retain(|extent| uneven_lanes.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
         }
         let missing_history = self.missing_locally(None).await;
         let mut cursor = Cursor::start(self.stream);
-        for Extent { lane, start, .. } in extents.into_iter().filter(|extent| extent.start > Offset::ZERO) {
-            cursor.set(lane.origin, lane.partition, missing_history.reader_start(lane, start));
+        for Extent { lane, start_offset, .. } in
+            extents.into_iter().filter(|extent| extent.start_offset > Offset::ZERO)
+        {
+            cursor.set(lane.origin, lane.partition, missing_history.reader_start(lane, start_offset));
         }
         self.plan.start_at(cursor);
     }
@@ -462,8 +466,9 @@ impl Subscription {
         let extents = self.gateway.reads().extents(self.stream, shards, time).await?;
         let missing_history =
             if time.is_some() { self.missing_locally(time).await } else { MissingHistory::default() };
-        for Extent { lane, start, offset_at_time, .. } in extents {
-            // If the offset is past the lane's start, this region has older events and need not look elsewhere.
+        for Extent { lane, start_offset: start, offset_at_time, .. } in extents {
+            // Look in other regions only if the requested time maps to the lane's first local offset. Otherwise this
+            // region already has the events for that time.
             let start_offset = if offset_at_time == start {
                 missing_history.reader_start(lane, start)
             } else {
@@ -572,8 +577,8 @@ impl Subscription {
                     }
                     self.resume_skipped_lanes();
                     if self.reported_stalls != self.stalled_transactions() {
-                        let mark = self.build_mark();
-                        if let Err(reason) = self.send(out, mark).await {
+                        let cursor_mark = self.build_mark();
+                        if let Err(reason) = self.send(out, cursor_mark).await {
                             return reason;
                         }
                     }
@@ -608,7 +613,8 @@ impl Subscription {
                     if let Err(reason) = send_result {
                         return reason;
                     }
-                    // Send a due mark before lingering, because a busy stream always has more events afterwards.
+                    // If a caught-up message (mark) is due, send it before pausing, because a busy stream always has
+                    // more events after the pause.
                     let is_mark_due = self.needs_caught_up_mark() && self.next_mark_at() <= Instant::now();
                     if !is_mark_due && !self.plan.has_due_lanes() {
                         linger_until = linger.map(|linger| Instant::now() + linger);
@@ -622,14 +628,14 @@ impl Subscription {
                 }
                 () = tokio::time::sleep_until(mark_at), if needs_mark => {
                     (self.caught_up_sent, self.caught_up_sent_at) = (true, Some(Instant::now()));
-                    let mark = self.build_mark();
-                    if let Err(reason) = self.send(out, mark).await {
+                    let cursor_mark = self.build_mark();
+                    if let Err(reason) = self.send(out, cursor_mark).await {
                         return reason;
                     }
                 }
                 () = tokio::time::sleep_until(self.next_keepalive_at()) => {
-                    let mark = self.build_mark();
-                    self.send_keepalive(out, mark);
+                    let cursor_mark = self.build_mark();
+                    self.send_keepalive(out, cursor_mark);
                 }
                 Some(appended) = self.local_watch.next(), if !is_lingering => self.on_local_append(appended),
             }

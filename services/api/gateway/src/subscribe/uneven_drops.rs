@@ -29,11 +29,11 @@ pub(crate) async fn unevenly_dropped_lanes(
     let state = gateway.catalog().state();
     let size_limit = state.retention_policy(row.id, gateway.host().local_origin().region).max_bytes_per_lane;
     let mut newest_dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
-    for extent in extents.iter().filter(|extent| extent.start > Offset::ZERO) {
+    for extent in extents.iter().filter(|extent| extent.start_offset > Offset::ZERO) {
         let mut dropped_hlc = state.trim_time(extent.lane);
-        if size_limit.is_some_and(|limit| extent.bytes >= limit) {
+        if size_limit.is_some_and(|limit| extent.retained_bytes >= limit) {
             // The time of the last dropped event is not stored, so use the next event's time as an upper bound.
-            dropped_hlc = dropped_hlc.max(hlc_at(gateway, extent.lane, extent.start).await?);
+            dropped_hlc = dropped_hlc.max(hlc_at(gateway, extent.lane, extent.start_offset).await?);
         }
         newest_dropped.extend(dropped_hlc.map(|hlc| (extent.lane, hlc)));
     }
@@ -53,15 +53,15 @@ pub async fn record_uneven_trim(
     let stored_lanes: Vec<Lane> = extents.iter().map(|extent| extent.lane).collect();
     let mut newest_dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
     for extent in &mut extents {
-        let (lane, end) = (extent.lane, extent.end);
+        let (lane, end) = (extent.lane, extent.end_offset);
         let trim_offset = trim_cursor.next(lane.origin, lane.partition).min(end);
-        if trim_offset > extent.start
+        if trim_offset > extent.start_offset
             && stored_lanes.iter().any(|other_lane| share_keys(row, lane, *other_lane))
         {
             newest_dropped
                 .extend(hlc_at(gateway, lane, Offset(trim_offset.0 - 1)).await?.map(|hlc| (lane, hlc)));
         }
-        extent.start = extent.start.max(trim_offset);
+        extent.start_offset = extent.start_offset.max(trim_offset);
     }
     let hlc_by_lane = with_older_survivors(gateway, row, &extents, newest_dropped).await?;
     // If older nodes prevent raising the feature level, the trim proceeds without this record.
@@ -80,8 +80,8 @@ async fn with_older_survivors(
 ) -> Result<BTreeMap<Lane, Hlc>, ApiError> {
     let mut oldest_retained: Vec<(Lane, Hlc)> = Vec::new();
     for extent in extents {
-        let first_retained = extent.start.max(gateway.reads().first_untrimmed(extent.lane));
-        if first_retained < extent.end
+        let first_retained = extent.start_offset.max(gateway.reads().first_untrimmed(extent.lane));
+        if first_retained < extent.end_offset
             && newest_dropped.keys().any(|lane| share_keys(row, *lane, extent.lane))
         {
             oldest_retained

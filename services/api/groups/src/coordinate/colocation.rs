@@ -55,15 +55,15 @@ fn next_check(cell: &GroupCell) -> Option<(PartitionIncrease, u64, Cursor)> {
     let mut state = cell.lock()?;
     let group = state.group.as_mut()?;
     let increase = group.colocation.oldest_increase().filter(|_| group.members.len() > 1);
-    group.colocation.is_watched = increase.is_some();
+    group.colocation.has_watch_task = increase.is_some();
     Some((increase?, group.term, group.cursor(|_| true)))
 }
 
-/// Whether all events that the old partitions stored before the increase are committed or deleted. Returns `None` if
+/// Whether the group has committed all retained events that were stored before a partition increase. Returns `None` if
 /// that cannot be determined now.
 ///
-/// Waits for the events of reachable regions to be mirrored, but not for unreachable regions. `target_ends` pins the
-/// ends that their lanes had after the increase, so that a busy lane is not chased forever.
+/// Waits for the events of reachable regions to be mirrored, but not for unreachable regions. `target_ends` remembers
+/// the end offsets first seen after the increase, so that the check also finishes on a busy lane.
 async fn check_increase_passed(
     manager: &GroupManager,
     increase: PartitionIncrease,
@@ -74,7 +74,8 @@ async fn check_increase_passed(
     let (now, local_origin) = (manager.clock().now(), manager.host().local_origin());
     let origin_ends = ends_at_origins(manager, &row).await;
     let extents = manager.reads().extents(row.id, manager.reads().shards_of_stream(&row), None).await.ok()?;
-    // A region that was cut off applies an increase late, so each origin has its own time of increase.
+    // Check each origin separately, because a region behind a network partition applies the partition increase later
+    // than the others.
     let origins: BTreeSet<Origin> =
         extents.iter().map(|extent| extent.lane.origin).chain([local_origin]).collect();
     for origin in origins {
@@ -85,22 +86,24 @@ async fn check_increase_passed(
                 cursor.set(lane.origin, partition, Offset(u64::MAX));
             } else if partition.0 < increase.old_count {
                 let next = committed_cursor.next(origin, partition);
-                // Subscriptions do not wait for an open transaction of an unreachable region either.
-                let is_stalled = extent.last_stable_offset < extent.end
+                // Do not wait for an open transaction of an unreachable region, because subscriptions do not wait for
+                // one either.
+                let is_stalled = extent.last_stable_offset < extent.end_offset
                     && origin.region != local_origin.region
                     && !origin_ends.contains_key(&lane)
-                    && manager.next_visible_offset(extent, next.max(extent.start)).await
+                    && manager.next_visible_offset(extent, next.max(extent.start_offset)).await
                         >= extent.last_stable_offset;
-                cursor.set(origin, partition, if is_stalled { extent.end } else { next });
+                cursor.set(origin, partition, if is_stalled { extent.end_offset } else { next });
             }
         }
-        // The added partitions are measured from their first events, so their lag shows how long they have existed.
+        // The cursor starts the added partitions at their first events, so their lag shows how long ago they were
+        // added.
         let (lags, _) = manager.group_lag(&row, &cursor).await.ok()?;
         if !is_lag_past_increase(increase, &lags, now) {
             return Some(false);
         }
     }
-    let local_ends = extents.iter().map(|extent| (extent.lane, extent.end)).collect();
+    let local_ends = extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
     Some(is_mirrored(increase, &local_ends, &origin_ends, target_ends))
 }
 
@@ -115,7 +118,7 @@ async fn ends_at_origins(manager: &GroupManager, row: &StreamRow) -> LaneEnds {
         .filter_map(|(lane, holdings)| {
             let origin = &catalog.region(lane.origin.region)?.name;
             let origin_ranges = holdings.iter().filter(|holding| holding.region == *origin);
-            Some((lane, origin_ranges.map(|holding| holding.end).max()?))
+            Some((lane, origin_ranges.map(|holding| holding.end_offset).max()?))
         });
     ends.collect()
 }
@@ -169,20 +172,23 @@ mod tests {
 
     #[test]
     fn increase_is_passed_once_older_events_are_committed() {
-        let lag = |events, oldest_ms| v1::GroupLag { events, oldest_ms, ..v1::GroupLag::default() };
+        let build_lag = |events, oldest_ms| v1::GroupLag { events, oldest_ms, ..v1::GroupLag::default() };
         let increase = PartitionIncrease { old_count: 1, observed_at: Timestamp(100_000) };
-        let is_past = |old, added_partition_ages, now| {
+        let is_increase_passed = |old, added_partition_ages, now| {
             is_lag_past_increase(
                 increase,
                 &BTreeMap::from([(Partition(0), old), (Partition(1), added_partition_ages)]),
                 Timestamp(now),
             )
         };
-        assert!(!is_past(lag(0, 0), lag(0, 0), 101_000), "publishes may be under way");
-        assert!(is_past(lag(0, 0), lag(0, 0), 103_000));
-        assert!(!is_past(lag(5, 11_000), lag(0, 0), 110_000));
-        assert!(is_past(lag(5, 1_000), lag(0, 0), 110_000));
-        assert!(!is_past(lag(5, 0), lag(0, 0), 110_000), "the age is unknown");
-        assert!(is_past(lag(5, 11_000), lag(9, 60_000), 100_000), "it grew long before it was noticed");
+        assert!(!is_increase_passed(build_lag(0, 0), build_lag(0, 0), 101_000), "publishes may be under way");
+        assert!(is_increase_passed(build_lag(0, 0), build_lag(0, 0), 103_000));
+        assert!(!is_increase_passed(build_lag(5, 11_000), build_lag(0, 0), 110_000));
+        assert!(is_increase_passed(build_lag(5, 1_000), build_lag(0, 0), 110_000));
+        assert!(!is_increase_passed(build_lag(5, 0), build_lag(0, 0), 110_000), "the age is unknown");
+        assert!(
+            is_increase_passed(build_lag(5, 11_000), build_lag(9, 60_000), 100_000),
+            "it grew long before it was noticed"
+        );
     }
 }

@@ -11,8 +11,8 @@ use crate::errors::{RETRY_AFTER, invalid, not_persisted};
 
 /// Maximum total size of a group's offset metadata, which is returned in a single message.
 const MAX_GROUP_METADATA_BYTES: usize = 1 << 20;
-/// Metadata up to this size is accepted even when memory is short. Most Kafka commits carry this much, for the leader
-/// epoch.
+/// Offset metadata up to this size is accepted even when memory is short. Most Kafka commits need this much to store
+/// the leader epoch.
 const SMALL_METADATA_BYTES: usize = 16;
 
 type OffsetMetadata = BTreeMap<Lane, String>;
@@ -43,7 +43,7 @@ impl GroupCall<'_> {
             let commit = Commit {
                 owned_epochs: &assignments,
                 cursor: &cursor,
-                notes: &metadata,
+                offset_metadata: &metadata,
                 allow_rewind: request.may_go_back,
             };
             let now = self.manager.clock().now();
@@ -54,11 +54,11 @@ impl GroupCall<'_> {
                 .filter_map(|partition| group.positions_row(&self.id, *partition))
                 .collect();
             if !rows.is_empty() {
-                state.last_write_ticket = self.coordinator.writer.enqueue(rows);
+                state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
             }
             (lost_partitions, state.last_write_ticket)
         };
-        self.coordinator.writer.until_committed(ticket).await.map_err(not_persisted)?;
+        self.coordinator.row_writer.wait_committed(ticket).await.map_err(not_persisted)?;
         Ok(v1::CommitResponse { lost: lost_partitions.into_iter().map(|partition| partition.0).collect() })
     }
 
@@ -83,7 +83,8 @@ impl GroupCall<'_> {
             if check_metadata_size(group, &metadata).is_err() {
                 metadata.clear();
             }
-            let commit = Commit { owned_epochs: &[], cursor: &cursor, notes: &metadata, allow_rewind: true };
+            let commit =
+                Commit { owned_epochs: &[], cursor: &cursor, offset_metadata: &metadata, allow_rewind: true };
             let changed_partitions = group.store_positions(commit, |_| true, self.manager.clock().now());
             let rows = changed_partitions
                 .iter()
@@ -92,7 +93,7 @@ impl GroupCall<'_> {
             if !existed {
                 self.coordinator.persist_group(&self.id, &mut state, &self.cell);
             }
-            state.last_write_ticket = self.coordinator.writer.enqueue(rows);
+            state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
             state.last_write_ticket
         };
         self.until_committed(ticket).await.map(|()| v1::CommitResponse::default())
@@ -133,15 +134,15 @@ fn check_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), A
         return Ok(());
     }
     let other_lanes = group.committed_lanes().filter(|position| !metadata.contains_key(&position.lane));
-    let bytes = other_lanes
-        .map(|position| position.note.len())
+    let total_bytes = other_lanes
+        .map(|position| position.offset_metadata.len())
         .chain(metadata.values().map(String::len))
         .sum::<usize>();
-    if bytes <= MAX_GROUP_METADATA_BYTES {
+    if total_bytes <= MAX_GROUP_METADATA_BYTES {
         return Ok(());
     }
     let message = format!(
-        "the group's offset metadata is too large: {bytes} bytes across all lanes, and the limit is \
+        "the group's offset metadata is too large: {total_bytes} bytes across all lanes, and the limit is \
          {MAX_GROUP_METADATA_BYTES}; commit shorter metadata"
     );
     Err(invalid(message).with("limit_bytes", MAX_GROUP_METADATA_BYTES))
@@ -149,13 +150,14 @@ fn check_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), A
 
 /// Converts the group's committed positions to API messages.
 pub(super) fn committed_positions(group: &Group) -> Vec<v1::CommittedLane> {
-    let to_message = |CommittedPosition { lane, next_offset, committed_at, note }: CommittedPosition<'_>| {
-        v1::CommittedLane {
-            lane: Some(lane.into()),
-            next: next_offset.0,
-            committed_ms: committed_at.0,
-            note: note.to_owned(),
-        }
-    };
+    let to_message =
+        |CommittedPosition { lane, next_offset, committed_at, offset_metadata }: CommittedPosition<'_>| {
+            v1::CommittedLane {
+                lane: Some(lane.into()),
+                next: next_offset.0,
+                committed_ms: committed_at.0,
+                note: offset_metadata.to_owned(),
+            }
+        };
     group.committed_lanes().map(to_message).collect()
 }

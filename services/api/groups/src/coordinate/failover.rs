@@ -25,8 +25,9 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 const REGION_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl GroupCall<'_> {
-    /// For a global or not yet existing group, checks whether another region has taken over or this region should. A
-    /// read-only request never triggers a takeover, so the group stays in place while all its members restart.
+    /// Checks whether another region has taken over a global (or not yet created) group, or whether this region should
+    /// take over. A read-only request never triggers a takeover, so the group stays in its region while all its members
+    /// restart.
     pub(super) async fn check_failover(&self, is_read_only: bool) -> Result<(), ApiError> {
         self.spawn_region_query()?;
         let active_region = {
@@ -43,7 +44,7 @@ impl GroupCall<'_> {
         };
         let group_record = self.manager.find_group(&self.id).await?;
         let is_deleted_or_missing =
-            group_record.as_ref().is_none_or(|group_record| group_record.stored.deleted);
+            group_record.as_ref().is_none_or(|group_record| group_record.stored_group.deleted);
         if is_deleted_or_missing && let ActiveRegion::Remote(region, _) = active_region {
             // If no log has the group, its rows are either still being mirrored or were removed after a deletion.
             let status = if group_record.is_none() {
@@ -64,7 +65,7 @@ impl GroupCall<'_> {
         match active_region {
             ActiveRegion::Local if region != local_region => {
                 let mut state = self.state()?;
-                if group_record.stored.deleted && state.group.is_none() {
+                if group_record.stored_group.deleted && state.group.is_none() {
                     // A group created here must get a higher term (ownership generation) than the deleted group.
                     state.term = state.term.max(group_record.term());
                 } else if group_record.term() >= state.term {
@@ -77,7 +78,8 @@ impl GroupCall<'_> {
             }
             ActiveRegion::Local => {}
             ActiveRegion::Remote(previous_region, _) => {
-                // If this region's rows are the newest, the active region's rows have not been mirrored yet.
+                // If the newest stored state of the group is this region's own, the active region's state has not been
+                // mirrored yet. Keep the previously known active region.
                 let region = if region == local_region { previous_region } else { region };
                 if region != previous_region {
                     self.state()?.active_region = ActiveRegion::Remote(region, Instant::now());
@@ -96,7 +98,7 @@ impl GroupCall<'_> {
                 }
                 let positions =
                     self.manager.scan_prefix(self.id.positions_prefix(), group_record.shard).await?;
-                let mut group = Group::from_rows(&group_record.stored, &positions, Instant::now())
+                let mut group = Group::from_rows(&group_record.stored_group, &positions, Instant::now())
                     .ok_or_else(not_leader)?;
                 let mut queue_state = Box::pin(self.load_queue(&group, group_record.shard)).await?;
                 let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
@@ -113,8 +115,8 @@ impl GroupCall<'_> {
                     (state.group, state.active_region, state.regions_queried_at) =
                         (Some(group), ActiveRegion::Local, Instant::now());
                     state.queue_state = queue_state;
-                    // Write the group's own row last, because its other rows are looked up in whichever log has that
-                    // row.
+                    // Write the group's main record last, because the group's other records are looked up in whichever
+                    // log has the main record.
                     self.coordinator.persist_queue(&self.id, &mut state);
                     self.persist_with_positions(&mut state);
                 }

@@ -21,7 +21,8 @@ impl GroupCall<'_> {
     pub(super) async fn inherit_settings(&self, operation: &Ask) -> Result<(), ApiError> {
         let (is_queue, scope) = match operation {
             Ask::Heartbeat(heartbeat) if !heartbeat.leaves => (false, heartbeat.scope()),
-            // Kafka clients create a group in this way when they commit without joining. Only a global scope needs to be kept.
+            // A Kafka client that commits without joining sends this request. The only setting to inherit is a global
+            // scope.
             Ask::Create(create)
                 if create.start.is_none() && create.scope() == v1::GroupScope::Unspecified =>
             {
@@ -73,7 +74,7 @@ impl GroupCall<'_> {
         for stream in streams {
             let id = GroupId { stream, ..self.id.clone() };
             if let Some(record) = self.manager.find_group(&id).await? {
-                return Ok(Some(record.stored));
+                return Ok(Some(record.stored_group));
             }
         }
         Ok(None)

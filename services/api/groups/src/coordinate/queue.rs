@@ -7,7 +7,7 @@ use meridian_coordination::queue_settings::{millis, resolve};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::super::errors::{RETRY_AFTER, invalid};
-use super::super::queue::handle::lease_lost;
+use super::super::queue::handle::lease_lost_error;
 use super::{GroupCall, MAX_GLOBAL_POLL_WAIT};
 use crate::queue::exposure::exposes_dead_letters;
 use crate::runtime::coordinator::ActiveRegion;
@@ -44,7 +44,8 @@ impl GroupCall<'_> {
             let queue_handle = self.queue_handle()?;
             match queue_handle.receive(&request).await {
                 Err(error)
-                    if error.reason == Reason::GroupNotFound && self.is_superseded(queue_handle.term)? => {}
+                    if error.reason == Reason::GroupNotFound
+                        && self.is_superseded(queue_handle.ownership_term)? => {}
                 result => return result,
             }
         }
@@ -101,7 +102,7 @@ impl GroupCall<'_> {
             );
             return Err(ApiError::new(Reason::NotLeader, message).retry_after(RETRY_AFTER));
         }
-        let lost_lease = v1::SettledLease { error: Some(lease_lost().into()) };
+        let lost_lease = v1::SettledLease { error: Some(lease_lost_error().into()) };
         Ok(v1::SettleResponse { leases: vec![lost_lease; request.settlements.len()] })
     }
 }

@@ -64,8 +64,8 @@ impl GroupCall<'_> {
 
     /// Moves the group to the requested start position, and returns its previous cursor.
     pub(super) async fn reset(&self, dry_run: bool) -> Result<Cursor, ApiError> {
-        let moves_queue = !dry_run && self.state()?.queue_state.is_some();
-        let start = if moves_queue {
+        let resets_queue = !dry_run && self.state()?.queue_state.is_some();
+        let start = if resets_queue {
             Box::pin(self.manager.queue_start(&self.start_cursor)).await?
         } else {
             self.start_cursor.clone()
@@ -112,7 +112,7 @@ impl GroupCall<'_> {
             // beginning.
             let mut rows = vec![tombstone(&self.id, term, is_global)];
             rows.extend(dependent_keys.into_iter().map(|key| StateRow { key, value: Bytes::new() }));
-            state.last_write_ticket = self.coordinator.writer.enqueue(rows);
+            state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
             state.last_write_ticket
         };
         self.until_committed(ticket).await?;

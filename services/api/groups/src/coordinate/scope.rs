@@ -42,17 +42,18 @@ impl GroupCall<'_> {
         if changed {
             self.make_global().await?;
         }
-        let ticket = self.state()?.last_write_ticket;
-        self.until_committed(ticket).await?;
+        let write_ticket = self.state()?.last_write_ticket;
+        self.until_committed(write_ticket).await?;
         Ok(changed)
     }
 
     async fn make_global(&self) -> Result<(), ApiError> {
         let statuses = self.manager.query_group_statuses(&self.id, false).await;
         let mirrored_records = self.manager.same_name_groups(&self.id).await?;
-        // For an unreachable region, use the last row that it replicated to this one.
-        let has_group =
-            |region: &RegionId| mirrored_records.get(region).is_some_and(|record| !record.stored.deleted);
+        // For an unreachable region, use the last record of the group that was mirrored from there.
+        let has_group = |region: &RegionId| {
+            mirrored_records.get(region).is_some_and(|record| !record.stored_group.deleted)
+        };
         let unreachable_regions =
             statuses.iter().filter(|(_, status)| status.is_err()).map(|(region, _)| *region);
         let active_regions = [v1::GroupScope::Region, v1::GroupScope::Global]

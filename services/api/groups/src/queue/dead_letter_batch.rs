@@ -34,15 +34,15 @@ impl DeadLetterDraft<'_> {
     /// Encodes as many dead letters as fit into one batch, and returns the batch and their number.
     pub fn encode(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
         let mut batch = BatchBuilder::new(Codec::None).with_limits(limits).with_producer(self.producer);
-        let mut count = 0;
+        let mut encoded_count = 0;
         for letter in self.failed_jobs {
             if batch.bytes() >= TARGET_BATCH_BYTES {
                 break;
             }
-            let content = self.original_events.get(&letter.position);
+            let retained_event = self.original_events.get(&letter.position);
             let mut event =
-                to_dead_letter(content.cloned().unwrap_or_default(), letter, self.stream, self.queue);
-            if content.is_none() {
+                to_dead_letter(retained_event.cloned().unwrap_or_default(), letter, self.stream, self.queue);
+            if retained_event.is_none() {
                 event.headers.push(Header {
                     key: OMITTED_PARTS_HEADER.into(),
                     value: Some("key, value, headers".into()),
@@ -59,16 +59,16 @@ impl DeadLetterDraft<'_> {
                     batch.push(&stripped_event)?;
                 }
                 // A dead letter that does not fit starts the next batch.
-                Err(error) if error.is_full() && count > 0 => break,
+                Err(error) if error.is_full() && encoded_count > 0 => break,
                 pushed => pushed?,
             }
-            count += 1;
+            encoded_count += 1;
         }
-        Ok((batch.build()?, count))
+        Ok((batch.build()?, encoded_count))
     }
 
-    /// Encodes a batch for a retry. The dead letters must stay in one batch, even if the size limit has risen since, or
-    /// they might be stored twice.
+    /// Encodes a batch for a retry. All its dead letters must stay in one batch even if the size limit has risen since
+    /// the first attempt, or some might be stored twice.
     pub fn encode_retry(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
         let (batch, count) = self.encode(limits)?;
         if count == self.failed_jobs.len() { Ok((batch, count)) } else { self.encode(Limits::DEFAULT) }
@@ -113,15 +113,22 @@ mod tests {
 
     /// Encodes events with the given value sizes under `limit`, and returns the value size of each dead letter in the
     /// batch. Sizes are in MiB.
-    fn encoded_value_sizes(values: &[usize], limit: usize, is_retry: bool) -> Vec<Option<usize>> {
-        let letter = |offset| {
+    fn encoded_value_sizes(
+        value_sizes_mib: &[usize],
+        limit_mib: usize,
+        is_retry: bool,
+    ) -> Vec<Option<usize>> {
+        let failed_job_at = |offset| {
             let position = EventPosition { lane: Lane::default(), offset: Offset(offset) };
             FailedJob { position, lease_id: 1, tries: 1, reason: String::new() }
         };
-        let letters: Vec<FailedJob> = (0..values.len() as u64).map(letter).collect();
+        let letters: Vec<FailedJob> = (0..value_sizes_mib.len() as u64).map(failed_job_at).collect();
         let event = |size: usize| Event { value: Some(vec![0_u8; size * MIB].into()), ..Event::default() };
-        let original_events =
-            letters.iter().zip(values).map(|(letter, size)| (letter.position, event(*size))).collect();
+        let original_events = letters
+            .iter()
+            .zip(value_sizes_mib)
+            .map(|(failed_job_at, size)| (failed_job_at.position, event(*size)))
+            .collect();
         let producer = Producer { id: ProducerId(1), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
         let draft = DeadLetterDraft {
             stream: "jobs",
@@ -130,7 +137,7 @@ mod tests {
             failed_jobs: &letters,
             original_events,
         };
-        let limits = Limits { event_bytes: limit * MIB, ..Limits::DEFAULT };
+        let limits = Limits { event_bytes: limit_mib * MIB, ..Limits::DEFAULT };
         let (batch, count) =
             if is_retry { draft.encode_retry(limits) } else { draft.encode(limits) }.unwrap();
         let mut sizes = Vec::new();
@@ -150,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn defers_overflowing_letter_except_on_retry() {
+    fn full_batch_defers_dead_letter_except_on_retry() {
         assert_eq!(encoded_value_sizes(&[3, 6], 7, false), [Some(3)]);
         assert_eq!(encoded_value_sizes(&[6], 7, true), [Some(6)]);
         assert_eq!(encoded_value_sizes(&[3, 6], 7, true), [None, None]);

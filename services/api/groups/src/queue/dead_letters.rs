@@ -32,7 +32,7 @@ const MAX_BATCH_DEAD_LETTERS: usize = 100;
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a redrive checks whether the queue has recorded a dead letter as stored.
-const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const LETTER_STORED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const DEAD_LETTER_RETENTION: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// A dead letter read from its stream, with the key of its event.
@@ -55,14 +55,14 @@ struct RedriveCall {
 
 impl RedriveCall {
     /// Returns whether this event is no longer retained in the queue's stream.
-    fn is_dropped(&self, position: EventPosition) -> bool {
+    fn is_past_retention(&self, position: EventPosition) -> bool {
         self.first_retained_offsets.get(&position.lane).is_none_or(|start| position.offset < *start)
     }
 }
 
 impl QueueHandle {
-    /// Raises the feature level so that events can be delivered from their dead letters. Returns false if a node is too
-    /// old: release 0.2.0 would report such a job as done.
+    /// Raises the feature level so that a redriven event can be read from its dead letter. Returns false if a node
+    /// still runs release 0.2.0, which would report such an event as done.
     async fn enable_redrive_from_letters(&self) -> Result<bool, ApiError> {
         match Box::pin(self.manager.gateway().raise_feature_level(FeatureLevel::V0_3)).await {
             Err(error) if error.reason == Reason::CatalogRefused => Ok(false),
@@ -82,10 +82,10 @@ impl QueueHandle {
             )
         })?;
         let Some((mut letters, retried_batch)) = pending else { return Ok(()) };
-        let row = match &retried_batch {
+        let dead_letter_stream = match &retried_batch {
             None => self.ensure_dead_letter_stream(&name).await?,
             Some(batch) => match self.manager.catalog().state().stream(batch.stream).cloned() {
-                Some(row) => row,
+                Some(dead_letter_stream) => dead_letter_stream,
                 None => {
                     return self
                         .update(|queue_state, _| queue_state.queue.set_dead_letter_batch(None))
@@ -111,17 +111,22 @@ impl QueueHandle {
                  unreadable in the queue's stream",
             ));
         }
-        let (producer, sequence) =
-            match (&retried_batch, last_batch.filter(|last_batch| last_batch.stream == row.id)) {
-                (Some(batch), _) => (batch.producer, batch.sequence),
-                // Reuse the previous producer id, because lanes remember every producer permanently.
-                (None, Some(last_batch)) => {
-                    (last_batch.producer, last_batch.sequence.plus(last_batch.letters.len() as u32))
-                }
-                (None, None) => (self.manager.gateway().producer_ids().next()?, Sequence::ZERO),
-            };
+        let (producer, sequence) = match (
+            &retried_batch,
+            last_batch.filter(|last_batch| last_batch.stream == dead_letter_stream.id),
+        ) {
+            (Some(batch), _) => (batch.producer, batch.sequence),
+            // Reuse the previous producer id, because lanes remember every producer permanently.
+            (None, Some(last_batch)) => {
+                (last_batch.producer, last_batch.sequence.plus(last_batch.letters.len() as u32))
+            }
+            (None, None) => (self.manager.gateway().producer_ids().next()?, Sequence::ZERO),
+        };
         let batch_producer = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
-        let stream = self.source_stream().map(|row| row.name.to_string()).unwrap_or_default();
+        let stream = self
+            .source_stream()
+            .map(|dead_letter_stream| dead_letter_stream.name.to_string())
+            .unwrap_or_default();
         let original_events =
             contents.into_iter().map(|(position, content)| (position, into_event(content))).collect();
         let draft = DeadLetterDraft {
@@ -131,27 +136,29 @@ impl QueueHandle {
             failed_jobs: &letters,
             original_events,
         };
-        let limits = batch_limits(self.manager.gateway(), &row, BatchSource::Client(None));
+        let limits = batch_limits(self.manager.gateway(), &dead_letter_stream, BatchSource::Client(None));
         let encoded = if retried_batch.is_none() { draft.encode(limits) } else { draft.encode_retry(limits) };
         let (encoded, count) = encoded.map_err(batch_error)?;
         // Free the events before waiting for the batch to be stored.
         drop(draft);
         letters.truncate(count);
         let letters = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
-        let batch = DeadLetterBatch { stream: row.id, producer, sequence, letters };
+        let batch = DeadLetterBatch { stream: dead_letter_stream.id, producer, sequence, letters };
         if retried_batch.is_none() {
             ticket =
                 self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(Some(batch.clone())))?.1;
         }
-        // A retried batch waits too, because persisting it may have timed out the first time.
+        // Wait on a retry too, because persisting the batch may have timed out on the first attempt.
         self.wait_persisted(ticket).await?;
         let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + PUBLISH_TIMEOUT };
         let manager = &self.manager;
-        let checked = manager.gateway().check_internal_batch(&row, Partition(0), encoded, ack_policy)?;
-        match manager.gateway().finish_publish(manager.gateway().enqueue(checked).await?).await {
+        let checked_batch =
+            manager.gateway().check_internal_batch(&dead_letter_stream, Partition(0), encoded, ack_policy)?;
+        match manager.gateway().finish_publish(manager.gateway().enqueue(checked_batch).await?).await {
             Ok(published) => {
-                let end = end_position(&published)?;
-                self.update(|queue_state, _| queue_state.queue.on_dead_letters_stored(&batch, end)).map(drop)
+                let batch_end = end_position(&published)?;
+                self.update(|queue_state, _| queue_state.queue.on_dead_letters_stored(&batch, batch_end))
+                    .map(drop)
             }
             Err(error) => {
                 if matches!(
@@ -175,19 +182,19 @@ impl QueueHandle {
     /// Returns the dead-letter stream if it exists.
     async fn find_dead_letter_stream(&self, name: &StreamName) -> Result<Option<Arc<StreamRow>>, ApiError> {
         let catalog = self.manager.catalog();
-        let find = || {
+        let find_in_catalog = || {
             let state = catalog.state();
             let tenant = self.id.tenant;
             state.stream_by_name(tenant, name).cloned()
         };
-        if let Some(row) = find() {
+        if let Some(row) = find_in_catalog() {
             return Ok(Some(row));
         }
         // Refresh the catalog, because the stream may have been created through another node.
         Box::pin(catalog.confirm_state_current()).await.map_err(|error| {
             ApiError::new(Reason::CatalogUnavailable, format!("cannot query the catalog: {error}"))
         })?;
-        Ok(find())
+        Ok(find_in_catalog())
     }
 
     /// Returns the dead-letter stream, creating it if necessary.
@@ -270,10 +277,10 @@ impl QueueHandle {
                 && stored_at >= created
                 && !stream_state.is_obsolete(EventPosition { lane, offset }, letter.position)
         };
-        let read =
+        let decode_result =
             tokio::task::spawn_blocking(move || decode_dead_letters(lane, from, batches, belongs_to_queue))
                 .await;
-        read.map_err(|_| self.manager.not_ready_error())?
+        decode_result.map_err(|_| self.manager.not_ready_error())?
     }
 
     /// Visits the valid dead letters in a stream that were not redriven, each with its position there.
@@ -315,7 +322,8 @@ impl QueueHandle {
         Ok(dead_letter)
     }
 
-    /// After a reset, removes obsolete dead letters from the count. What cannot be read now is counted at the next call.
+    /// Recounts the dead letters after a queue reset, leaving out obsolete ones. A stream that cannot be read now is
+    /// recounted by the next call.
     pub async fn recount_dead_letters(&self) {
         let Ok((streams, _)) = self.update(|queue_state, _| queue_state.queue.dead_letter_streams()) else {
             return;
@@ -388,28 +396,31 @@ impl QueueHandle {
             if self.coordinator.memory.is_full() {
                 return Err(self.coordinator.memory.full_error());
             }
-            let needs_letters = letters
+            let has_expired_originals = letters
                 .iter()
                 .filter_map(|(_, stored)| stored.as_ref())
-                .any(|stored| stored.is_complete && call.is_dropped(stored.letter.position));
-            let uses_letters = needs_letters && self.enable_redrive_from_letters().await?;
+                .any(|stored| stored.is_complete && call.is_past_retention(stored.letter.position));
+            let delivers_from_letters = has_expired_originals && self.enable_redrive_from_letters().await?;
             let redriven = |StoredDeadLetter { letter, key, is_complete }: StoredDeadLetter| {
                 let position = letter.position;
-                let is_lost = call.is_dropped(position) && !(is_complete && uses_letters);
+                let is_lost = call.is_past_retention(position) && !(is_complete && delivers_from_letters);
                 RedriveEntry { position, key: key_hash(key.as_ref()), is_lost }
             };
-            let letters = letters.into_iter().map(|(next, stored)| (next, stored.map(redriven))).collect();
+            let letters = letters
+                .into_iter()
+                .map(|(redrive_step, stored)| (redrive_step, stored.map(redriven)))
+                .collect();
             let redrive_batch = RedriveBatch { lane, start_offset, letters };
-            let (next, ticket) = self.update(|queue_state, _| {
+            let (redrive_step, ticket) = self.update(|queue_state, _| {
                 queue_state.queue.redrive(redrive_batch, call.max_events, &call.id)
             })?;
-            self.cell.event_available.notify_one();
+            self.group_cell.event_available.notify_one();
             self.wait_persisted(ticket).await?;
-            match next {
+            match redrive_step {
                 // `None` means that another request has redriven these dead letters.
                 None | Some(RedriveStep::Continue) => {}
                 Some(RedriveStep::RetryLater) if Instant::now() < call.confirm_deadline => {
-                    tokio::time::sleep(CONFIRM_POLL_INTERVAL).await
+                    tokio::time::sleep(LETTER_STORED_POLL_INTERVAL).await
                 }
                 Some(RedriveStep::RetryLater | RedriveStep::Done) => return Ok(false),
             }
@@ -419,8 +430,8 @@ impl QueueHandle {
     /// Updates the counts of lost events and dead letters, since retention may have deleted some. A count stays
     /// unchanged if its stream is unreachable.
     pub async fn refresh_counts(&self) {
-        self.manager.refresh_retention(&self.cell).await;
-        Box::pin(self.manager.skip_hidden_events(&self.coordinator, &self.id, &self.cell)).await;
+        self.manager.refresh_retention(&self.group_cell).await;
+        Box::pin(self.manager.skip_hidden_events(&self.coordinator, &self.id, &self.group_cell)).await;
         self.recount_dead_letters().await;
         let Ok((streams, _)) = self.update(|queue_state, _| queue_state.queue.dead_letter_streams()) else {
             return;
@@ -439,7 +450,7 @@ impl QueueHandle {
     /// Returns the first offset of each lane of a stream in this region.
     async fn lane_starts(&self, stream: StreamId) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.manager.queue_extents(stream).await?;
-        Ok(extents.iter().map(|extent| (extent.lane, extent.start)).collect())
+        Ok(extents.iter().map(|extent| (extent.lane, extent.start_offset)).collect())
     }
 }
 
@@ -453,8 +464,12 @@ fn end_position(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiErr
         .first
         .as_ref()
         .and_then(|first_position| Some((first_position.lane.as_ref()?, first_position.offset)));
-    let no_position =
-        || ApiError::new(Reason::Internal, "internal error: dead letters were published, but the publish response does not contain their offsets");
+    let no_position = || {
+        ApiError::new(
+            Reason::Internal,
+            "internal error: dead letters were published, but the publish response does not contain their offsets",
+        )
+    };
     let (lane, offset) = first_position.ok_or_else(no_position)?;
     Ok((Lane::try_from(lane)?, Offset(offset).plus(published.events.into())))
 }

@@ -7,22 +7,28 @@ use meridian_types::{StreamName, TenantName};
 use crate::manager::GroupManager;
 
 /// Whether the dead-letter stream would expose the events of `row` to a principal that may not read them.
-pub(crate) fn exposes_dead_letters(manager: &GroupManager, row: &StreamRow, dead_letters: &str) -> bool {
+pub(crate) fn exposes_dead_letters(
+    manager: &GroupManager,
+    row: &StreamRow,
+    dead_letter_stream: &str,
+) -> bool {
     let state = manager.catalog().state();
     let tenant = state.tenant(row.tenant);
-    tenant.is_some_and(|tenant| is_exposed(state.access().grants(), &tenant.name, &row.name, dead_letters))
+    tenant.is_some_and(|tenant| {
+        is_exposed(state.access().grants(), &tenant.name, &row.name, dead_letter_stream)
+    })
 }
 
 /// Returns whether `dead_letters` matches a prefix that was granted to a principal who may not read `stream`. A grant
 /// on the exact name is considered deliberate.
-fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_letters: &str) -> bool {
-    let source = Resource::Stream(tenant.clone(), stream.clone());
+fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_letter_stream: &str) -> bool {
+    let source_stream = Resource::Stream(tenant.clone(), stream.clone());
     grants.iter_after(None).any(|grant| {
         let Resource::Prefix(grant_tenant, prefix) = &grant.resource else { return false };
         grant_tenant == tenant
-            && dead_letters.starts_with(prefix.as_str())
+            && dead_letter_stream.starts_with(prefix.as_str())
             && grant.role.allows(Permission::Consume)
-            && grants.decide(&grant.principal, Permission::Consume, &source).is_err()
+            && grants.decide(&grant.principal, Permission::Consume, &source_stream).is_err()
     })
 }
 
@@ -30,9 +36,9 @@ fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_le
 mod tests {
     use super::*;
 
-    fn is_exposed_by(specs: &[&str]) -> bool {
+    fn is_exposed_by(grant_specs: &[&str]) -> bool {
         let mut grants = Grants::default();
-        for grant in specs {
+        for grant in grant_specs {
             grants.insert(&format!("service:europe {grant}").parse().unwrap());
         }
         is_exposed(&grants, &TenantName::default(), &StreamName::new("orders").unwrap(), "orders.eu.dead")

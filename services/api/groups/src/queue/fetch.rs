@@ -44,18 +44,19 @@ impl QueueHandle {
         if positions.is_empty() {
             return fetched;
         }
-        let letters = self.update(|queue_state, _| {
+        let letter_by_event = self.update(|queue_state, _| {
             positions
                 .iter()
                 .filter_map(|position| Some((*position, queue_state.queue.redriven_from(*position)?)))
                 .collect()
         });
-        let mut letters: BTreeMap<EventPosition, EventPosition> =
-            letters.map(|(letters, _)| letters).unwrap_or_default();
-        letters.retain(|_, letter| self.manager.catalog().state().stream(letter.lane.stream).is_some());
-        let letter_positions: Vec<EventPosition> = letters.values().copied().collect();
+        let mut letter_by_event: BTreeMap<EventPosition, EventPosition> =
+            letter_by_event.map(|(letter_by_event, _)| letter_by_event).unwrap_or_default();
+        letter_by_event
+            .retain(|_, letter| self.manager.catalog().state().stream(letter.lane.stream).is_some());
+        let letter_positions: Vec<EventPosition> = letter_by_event.values().copied().collect();
         let mut fetched_letters = self.read_positions(&letter_positions, max_bytes).await;
-        for (position, letter) in letters {
+        for (position, letter) in letter_by_event {
             if let Some(content) = fetched_letters
                 .contents
                 .remove(&letter)
@@ -82,15 +83,16 @@ impl QueueHandle {
         let (mut fetched, mut remaining_bytes) = (FetchedEvents::default(), max_bytes);
         for (lane, offsets) in lanes {
             match self.manager.read_offsets(lane, offsets, remaining_bytes).await {
-                Ok((found, deferred)) => {
+                Ok((read_events, deferred)) => {
                     remaining_bytes =
-                        remaining_bytes.saturating_sub(found.values().map(EventContent::bytes).sum());
+                        remaining_bytes.saturating_sub(read_events.values().map(EventContent::bytes).sum());
                     fetched
                         .deferred_positions
                         .extend(deferred.into_iter().map(|offset| EventPosition { lane, offset }));
-                    let found =
-                        found.into_iter().map(|(offset, content)| (EventPosition { lane, offset }, content));
-                    fetched.contents.extend(found);
+                    let read_events = read_events
+                        .into_iter()
+                        .map(|(offset, content)| (EventPosition { lane, offset }, content));
+                    fetched.contents.extend(read_events);
                 }
                 Err(error) => {
                     tracing::debug!(%lane, %error, "failed to read a queue's events");
@@ -105,12 +107,12 @@ impl QueueHandle {
 impl GroupManager {
     /// Reads batches of a lane from any node of the region that serves it. Also returns the lane's end.
     pub(super) async fn read_batches(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
-        let read = || read_in_region(self.reads(), lane, from, LANE_READ_BYTES);
-        read_with_permit(&self.gateway().budgets().delivery, LANE_READ_BYTES, read).await
+        let read_lane = || read_in_region(self.reads(), lane, from, LANE_READ_BYTES);
+        read_with_permit(&self.gateway().budgets().delivery, LANE_READ_BYTES, read_lane).await
     }
 
-    /// Reads events of a lane until they total `max_bytes`, and returns them with the offsets not yet read. Events that
-    /// no region retains are in neither set.
+    /// Reads the events at `offsets` until they total `max_bytes`. Returns those events and the offsets still unread.
+    /// Events that no region retains are omitted from both.
     async fn read_offsets(
         &self,
         lane: Lane,
@@ -121,17 +123,17 @@ impl GroupManager {
         let (mut events_by_offset, mut bytes) = (BTreeMap::new(), 0);
         while let Some(from) = pending_offsets.first().copied().filter(|_| bytes < max_bytes) {
             let (batches, _, _permit) = self.read_batches(lane, from).await?;
-            let next = batches.last().map_or(from, LaneBatch::next_offset);
-            if next <= from && !self.reads().has_live_origin(lane) {
+            let next_offset = batches.last().map_or(from, LaneBatch::next_offset);
+            if next_offset <= from && !self.reads().has_live_origin(lane) {
                 // The lane ended when its region was restored or removed. Only another region can have more of it.
                 pending_offsets.clear();
                 break;
             }
-            if next <= from {
+            if next_offset <= from {
                 let message = format!("this region does not have offset {from} of lane {lane} yet");
                 return Err(ApiError::new(Reason::NotReady, message));
             }
-            let later_offsets = pending_offsets.split_off(&next);
+            let later_offsets = pending_offsets.split_off(&next_offset);
             let decoded = self
                 .decode_batches(lane, batches, std::mem::replace(&mut pending_offsets, later_offsets))
                 .await?;
@@ -161,7 +163,7 @@ impl GroupManager {
                 continue;
             }
             let ranges = remote_ranges.get(&lane).into_iter().flatten();
-            for range in ranges.filter(|range| range.start <= offset && offset < range.end) {
+            for range in ranges.filter(|range| range.start_offset <= offset && offset < range.end_offset) {
                 match self.read_remote_batches(range.node, lane, offset).await {
                     Ok(batches) => {
                         events_by_offset
@@ -186,8 +188,8 @@ impl GroupManager {
         lane: Lane,
         from: Offset,
     ) -> Result<Vec<LaneBatch>, PeerError> {
-        let read = || self.reads().peers().read_lane(node, lane, from, LANE_READ_BYTES as u64);
-        Ok(read_with_permit(&self.gateway().budgets().delivery, LANE_READ_BYTES, read).await?.0)
+        let read_lane = || self.reads().peers().read_lane(node, lane, from, LANE_READ_BYTES as u64);
+        Ok(read_with_permit(&self.gateway().budgets().delivery, LANE_READ_BYTES, read_lane).await?.0)
     }
 
     fn is_any_region_unreachable(&self) -> bool {

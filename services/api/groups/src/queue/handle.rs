@@ -30,9 +30,9 @@ pub struct QueueHandle {
     /// Acts as the node itself. Permissions were checked on the node that received the request.
     pub manager: GroupManager,
     pub coordinator: Arc<Coordinator>,
-    pub cell: Arc<GroupCell>,
+    pub group_cell: Arc<GroupCell>,
     pub id: GroupId,
-    pub term: u64,
+    pub ownership_term: u64,
     /// The queue's creation time.
     pub created_at: Timestamp,
 }
@@ -46,35 +46,37 @@ impl QueueHandle {
         &self,
         change: impl FnOnce(&mut QueueState, Now) -> T,
     ) -> Result<(T, WriteTicket), ApiError> {
-        let mut guard = self.cell.lock().ok_or_else(not_leader)?;
+        let mut guard = self.group_cell.lock().ok_or_else(not_leader)?;
         let (state, now) = (&mut *guard, self.manager.now());
         let queue_state =
-            state.queue_state.as_mut().filter(|queue_state| queue_state.queue.term == self.term);
+            state.queue_state.as_mut().filter(|queue_state| queue_state.queue.term == self.ownership_term);
         let result = change(queue_state.ok_or_else(|| group_not_found(&self.id))?, now);
         self.coordinator.persist_queue(&self.id, state);
         Ok((result, state.last_write_ticket))
     }
 
     pub async fn wait_persisted(&self, ticket: WriteTicket) -> Result<(), ApiError> {
-        self.coordinator.writer.until_committed(ticket).await.map_err(not_persisted)
+        self.coordinator.row_writer.wait_committed(ticket).await.map_err(not_persisted)
     }
 
     /// Applies a worker's settlements and persists them in one frame.
     pub async fn settle(&self, request: &v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
         let state = self.manager.catalog().state();
-        let parse = |settlements| parse_settlement(&self.id, settlements, |stream| state.is_deleted(stream));
-        let settlements = request.settlements.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+        let parse_one_settlement =
+            |settlements| parse_settlement(&self.id, settlements, |stream| state.is_deleted(stream));
+        let settlements =
+            request.settlements.iter().map(parse_one_settlement).collect::<Result<Vec<_>, _>>()?;
         let (settle_result, ticket) = self.update(|queue_state, now| {
             let settle =
                 |(position, lease_id, outcome)| queue_state.queue.settle(position, lease_id, outcome, now);
             settlements.into_iter().map(settle).collect::<Vec<_>>()
         })?;
         self.start_tasks(false)?;
-        self.cell.event_available.notify_one();
-        self.cell.maintenance_due.notify_one();
+        self.group_cell.event_available.notify_one();
+        self.group_cell.maintenance_due.notify_one();
         self.wait_persisted(ticket).await?;
         let to_response = |settle_result: Result<(), LeaseLost>| v1::SettledLease {
-            error: settle_result.err().map(|LeaseLost| lease_lost().into()),
+            error: settle_result.err().map(|LeaseLost| lease_lost_error().into()),
         };
         Ok(v1::SettleResponse { leases: settle_result.into_iter().map(to_response).collect() })
     }
@@ -89,7 +91,7 @@ impl QueueHandle {
             lane: Lane { stream: self.id.stream, ..Lane::try_from(lane)? },
             offset: Offset(request.offset),
         };
-        Box::pin(self.manager.refresh_retention(&self.cell)).await;
+        Box::pin(self.manager.refresh_retention(&self.group_cell)).await;
         let ((response, dead_letters, is_redriven), ticket) = self.update(|queue_state, now| {
             queue_state.queue.tick(now);
             (
@@ -100,7 +102,8 @@ impl QueueHandle {
         })?;
         self.wait_persisted(ticket).await?;
         let response = self.explain_if_before_start(position, response);
-        // An offset that a transaction hides from the queue appears as waiting, and later as done.
+        // The queue reports an offset that a transaction hides as waiting, and later as done, so check whether a
+        // transaction is the real cause.
         if matches!(response.state(), State::Waiting | State::Done)
             && response.tries == 0
             && response.reason.is_empty()
@@ -149,7 +152,7 @@ impl QueueHandle {
         position: EventPosition,
         response: v1::GetQueuedEventResponse,
     ) -> v1::GetQueuedEventResponse {
-        let start_offset = self.cell.lock().and_then(|state| {
+        let start_offset = self.group_cell.lock().and_then(|state| {
             let start = &state.group.as_ref()?.start;
             Some(start.next(position.lane.origin, position.lane.partition))
         });
@@ -165,7 +168,7 @@ impl QueueHandle {
     }
 }
 
-pub(crate) fn lease_lost() -> ApiError {
+pub(crate) fn lease_lost_error() -> ApiError {
     let message = "the worker's lease on the event expired, and the event has since been completed, rejected or leased \
      to another worker. Next time, request a longer lease, or extend the lease before it expires";
     ApiError::new(Reason::LeaseLost, message)
@@ -213,8 +216,10 @@ fn parse_settlement(
     let outcome = match settlement.outcome.as_ref() {
         Some(WireOutcome::Done(true)) => Outcome::Done,
         None | Some(WireOutcome::Done(false)) => {
-            return Err(invalid("the Settle request does not specify an outcome for an event: set done, extend_ms, give_back \
-             or reject"));
+            return Err(invalid(
+                "the Settle request does not specify an outcome for an event: set done, extend_ms, give_back \
+             or reject",
+            ));
         }
         Some(WireOutcome::ExtendMs(time)) => {
             check_lease(*time, "extend_ms").map_err(invalid)?;
@@ -245,22 +250,24 @@ mod tests {
         let lane = Lane { stream: StreamId(5), partition: Partition(3), origin: Origin::first(RegionId(2)) };
         let position = EventPosition { lane, offset: Offset(77) };
         let lease = encode_lease(&queue("mails", 5), position, 9);
-        let parse = |queue: GroupId, lease: &[u8], is_deleted| {
+        let parse_one_settlement = |queue: GroupId, lease: &[u8], is_deleted| {
             let settlement =
                 v1::Settlement { lease: lease.to_vec().into(), outcome: Some(WireOutcome::Done(true)) };
             parse_settlement(&queue, &settlement, |_| is_deleted).map_err(|error| error.message)
         };
-        assert_eq!(parse(queue("mails", 5), &lease, false), Ok((position, 9, Outcome::Done)));
+        assert_eq!(parse_one_settlement(queue("mails", 5), &lease, false), Ok((position, 9, Outcome::Done)));
         assert_eq!(
-            parse(queue("mails", 6), &lease, true),
+            parse_one_settlement(queue("mails", 6), &lease, true),
             Ok((position, 9, Outcome::Done)),
             "it is lost there"
         );
         for other in [queue("bills", 5), queue("mails", 6)] {
-            assert!(parse(other, &lease, false).unwrap_err().contains("another queue or stream"));
+            assert!(
+                parse_one_settlement(other, &lease, false).unwrap_err().contains("another queue or stream")
+            );
         }
         assert!(
-            parse(queue("mails", 5), &lease[1..], false)
+            parse_one_settlement(queue("mails", 5), &lease[1..], false)
                 .unwrap_err()
                 .contains("the value that Receive returned")
         );
@@ -268,21 +275,27 @@ mod tests {
 
     #[test]
     fn rejects_settlement_without_valid_outcome() {
-        let parse = |outcome| {
+        let parse_one_settlement = |outcome| {
             let queue = queue("mails", 0);
             let lease =
                 encode_lease(&queue, EventPosition { lane: Lane::default(), offset: Offset(0) }, 1).into();
             parse_settlement(&queue, &v1::Settlement { lease, outcome }, |_| false)
                 .map(|(_, _, outcome)| outcome)
         };
-        assert_eq!(parse(Some(WireOutcome::Done(true))), Ok(Outcome::Done));
-        assert_eq!(parse(Some(WireOutcome::ExtendMs(5_000))), Ok(Outcome::Extend(Duration::from_secs(5))));
+        assert_eq!(parse_one_settlement(Some(WireOutcome::Done(true))), Ok(Outcome::Done));
+        assert_eq!(
+            parse_one_settlement(Some(WireOutcome::ExtendMs(5_000))),
+            Ok(Outcome::Extend(Duration::from_secs(5)))
+        );
         for invalid_outcome in [None, Some(WireOutcome::Done(false)), Some(WireOutcome::ExtendMs(10))] {
-            assert_eq!(parse(invalid_outcome).unwrap_err().reason, Reason::InvalidArgument);
+            assert_eq!(parse_one_settlement(invalid_outcome).unwrap_err().reason, Reason::InvalidArgument);
         }
-        let too_long = v1::GiveBack { delay_ms: Some(900_001), ..v1::GiveBack::default() };
+        let excessive_delay = v1::GiveBack { delay_ms: Some(900_001), ..v1::GiveBack::default() };
         assert!(
-            parse(Some(WireOutcome::GiveBack(too_long))).unwrap_err().message.contains("give_back.delay_ms")
+            parse_one_settlement(Some(WireOutcome::GiveBack(excessive_delay)))
+                .unwrap_err()
+                .message
+                .contains("give_back.delay_ms")
         );
     }
 }

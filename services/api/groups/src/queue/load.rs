@@ -12,7 +12,7 @@ use meridian_wire::ApiError;
 
 use crate::manager::GroupManager;
 use crate::runtime::memory::{GroupMemory, MemoryReservation};
-use meridian_reads::state_rows::RowQuery;
+use meridian_reads::state_rows::StateRowQuery;
 
 /// Rows per page. This many rows of a queue always fit into one message.
 const ROWS_PER_PAGE: usize = 100;
@@ -22,14 +22,14 @@ const SMALL_QUEUE_BYTES: usize = 64 << 10;
 /// Pages through the rows of a shard whose keys share a prefix.
 struct RowPager {
     shard: ShardId,
-    prefix: Vec<u8>,
+    key_prefix: Vec<u8>,
     last_key: Option<Vec<u8>>,
     is_done: bool,
 }
 
 impl RowPager {
-    fn new(shard: ShardId, prefix: Vec<u8>) -> Self {
-        Self { shard, prefix, last_key: None, is_done: false }
+    fn new(shard: ShardId, key_prefix: Vec<u8>) -> Self {
+        Self { shard, key_prefix, last_key: None, is_done: false }
     }
 
     /// Returns the next page, or `None` after the last.
@@ -38,8 +38,8 @@ impl RowPager {
             return Ok(None);
         }
         let shard = self.shard;
-        let query = RowQuery {
-            key_prefix: self.prefix.clone(),
+        let query = StateRowQuery {
+            key_prefix: self.key_prefix.clone(),
             after_key: self.last_key.take(),
             max_rows_per_shard: ROWS_PER_PAGE,
         };
@@ -75,7 +75,7 @@ pub(crate) async fn restore_queue(
         let mut pager = RowPager::new(shard, prefix);
         while let Some(page) = pager.next_page(manager).await? {
             page.iter().for_each(|row| loader.load_row(row));
-            reservation.set(loader.memory_bytes());
+            reservation.resize(loader.memory_bytes());
             if loader.memory_bytes() > SMALL_QUEUE_BYTES && !reservation.can_grow() {
                 return Err(memory.full_error());
             }

@@ -60,7 +60,7 @@ async fn run_maintenance(queue: QueueHandle) {
     loop {
         // A deleted stream cannot be read. In-flight events wait in case the stream is undeleted.
         let stream_exists = queue.manager.catalog().state().stream(queue.id.stream).is_some();
-        let queue_status = queue.update(|queue_state, now| {
+        let tick_result = queue.update(|queue_state, now| {
             let has_expired = queue_state.queue.tick(now);
             queue_state.has_maintenance_task = stream_exists && !queue_state.queue.is_idle();
             (
@@ -71,9 +71,9 @@ async fn run_maintenance(queue: QueueHandle) {
             )
         });
         // The queue was deleted or reset.
-        let Ok(((has_expired, is_active, has_dead_letters, next_timer), _)) = queue_status else { return };
+        let Ok(((has_expired, is_active, has_dead_letters, next_timer), _)) = tick_result else { return };
         if has_expired {
-            queue.cell.event_available.notify_one();
+            queue.group_cell.event_available.notify_one();
         }
         if !is_active || queue.coordinator.is_stale() {
             return;
@@ -100,6 +100,6 @@ async fn run_maintenance(queue: QueueHandle) {
         if let Some(next_timer) = next_timer {
             wake_at = wake_at.min(next_timer.into());
         }
-        let _ = tokio::time::timeout_at(wake_at, queue.cell.maintenance_due.notified()).await;
+        let _ = tokio::time::timeout_at(wake_at, queue.group_cell.maintenance_due.notified()).await;
     }
 }

@@ -23,15 +23,15 @@ const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The subscription is closed after the buffer has been full for this long, since it would eventually be disconnected
 /// as a slow consumer.
 const BUFFER_FULL_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const DEMAND_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flow-control credit of the subscription.
 const SUBSCRIPTION_CREDIT_BYTES: u64 = 256 * 1024;
 /// Minimum credit per lane for a key-ordered queue, whose lanes share the credit because it needs the next events of
 /// all of them.
 const MIN_MERGE_CREDIT_BYTES: u64 = 8 * 1024;
 
-/// The last two lookups of the lanes' end offsets. A lookup is not atomic, so `latest` is complete only for events that
-/// `previous` included.
+/// The last two lookups of the lanes' end offsets. Lanes are not looked up atomically, so `latest` is only known to
+/// cover everything stored before the events in `previous`.
 struct LaneEndSnapshots {
     previous: Cursor,
     latest: Cursor,
@@ -39,16 +39,16 @@ struct LaneEndSnapshots {
 
 /// Reads the stream into the queue until no worker has requested events for `READER_IDLE_TIMEOUT`.
 pub(super) async fn run_reader(queue: QueueHandle) {
-    let mut ends =
+    let mut lane_ends =
         LaneEndSnapshots { previous: Cursor::start(queue.id.stream), latest: Cursor::start(queue.id.stream) };
     while let Some(from) = queue.wait_for_demand().await {
-        if let Err(error) = Box::pin(queue.run_subscription(from, &mut ends)).await {
+        if let Err(error) = Box::pin(queue.run_subscription(from, &mut lane_ends)).await {
             tracing::debug!(queue = %queue.id.name, %error, "failed to read a queue's stream; restarting the read");
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(DEMAND_POLL_INTERVAL).await;
         }
     }
     // Wake waiting workers so that they notice if the queue has moved to another node or was reset.
-    queue.cell.event_available.notify_waiters();
+    queue.group_cell.event_available.notify_waiters();
 }
 
 impl QueueHandle {
@@ -70,7 +70,7 @@ impl QueueHandle {
             match next_read.ok()?.0? {
                 _ if self.coordinator.is_stale() => return None,
                 Some(from) => return Some(from),
-                None => self.wait_for_lease(POLL_INTERVAL).await,
+                None => self.wait_for_lease(DEMAND_POLL_INTERVAL).await,
             }
         }
     }
@@ -81,14 +81,14 @@ impl QueueHandle {
     }
 
     async fn wait_for_lease(&self, timeout: Duration) {
-        let _ = tokio::time::timeout(timeout, self.cell.prefetch_consumed.notified()).await;
+        let _ = tokio::time::timeout(timeout, self.group_cell.prefetch_consumed.notified()).await;
     }
 
     /// Runs one subscription. Returns `Ok` if it is no longer needed or must be reopened at another position.
-    async fn run_subscription(&self, from: Cursor, ends: &mut LaneEndSnapshots) -> Result<(), ApiError> {
+    async fn run_subscription(&self, from: Cursor, lane_ends: &mut LaneEndSnapshots) -> Result<(), ApiError> {
         let (is_ordered, _) = self.update(|queue_state, _| queue_state.queue.settings.ordered_by_key)?;
         let partitions = self.source_stream().filter(|_| is_ordered).map_or(1, |row| row.settings.partitions);
-        let start = v1::SubscribeStart {
+        let subscribe_start = v1::SubscribeStart {
             stream: self.stream_ref(),
             stream_id: self.id.stream.0,
             from: Some(From::Cursor(from.to_bytes().into())),
@@ -99,8 +99,8 @@ impl QueueHandle {
         };
         let order = if is_ordered { DeliveryOrder::MirroredByKey } else { DeliveryOrder::ByLane };
         let (mut responses, mut final_status) =
-            open_with_auto_credit(self.manager.gateway().clone(), start, order, None).await?;
-        let mut full_since = None;
+            open_with_auto_credit(self.manager.gateway().clone(), subscribe_start, order, None).await?;
+        let mut buffer_full_since = None;
         loop {
             let ((demand, is_ordered), _) = self.update(|queue_state, now| {
                 let idle_time = now.instant.saturating_duration_since(queue_state.last_request_at);
@@ -111,19 +111,20 @@ impl QueueHandle {
                 _ if self.coordinator.is_stale() => return Ok(()),
                 None | Some(ReadAction::Restart) => return Ok(()),
                 Some(ReadAction::Pause) => {
-                    if full_since.get_or_insert_with(Instant::now).elapsed() >= BUFFER_FULL_TIMEOUT {
+                    if buffer_full_since.get_or_insert_with(Instant::now).elapsed() >= BUFFER_FULL_TIMEOUT {
                         return Ok(());
                     }
-                    self.wait_for_lease(POLL_INTERVAL).await;
+                    self.wait_for_lease(DEMAND_POLL_INTERVAL).await;
                     continue;
                 }
-                Some(ReadAction::Continue) => full_since = None,
+                Some(ReadAction::Continue) => buffer_full_since = None,
             }
             let response = tokio::select! {
                 biased;
                 response = responses.next() => response,
-                // The merge may now be waiting for a paused lane, or the workers may have left.
-                () = self.wait_for_lease(POLL_INTERVAL) => continue,
+                // Check the demand again: a key-ordered queue may now need a paused lane, or the workers may have
+                // left.
+                () = self.wait_for_lease(DEMAND_POLL_INTERVAL) => continue,
             };
             let Some((framed, _permit)) = response else {
                 let status = final_status.next().await;
@@ -134,40 +135,42 @@ impl QueueHandle {
             };
             let messages = decode_messages(framed)?;
             if is_ordered {
-                self.refresh_lane_ends(&messages, ends).await?;
+                self.refresh_lane_ends(&messages, lane_ends).await?;
             }
             self.buffer_responses(messages)?;
         }
     }
 
-    /// Gives a key-ordered queue the end offsets of all lanes, unless it already knows of every event stored before
-    /// those in `received`.
+    /// Refreshes the lane end offsets that a key-ordered queue knows, unless they already cover every event stored
+    /// before the `received` ones.
     async fn refresh_lane_ends(
         &self,
         received: &[v1::SubscribeResponse],
         known_ends: &mut LaneEndSnapshots,
     ) -> Result<(), ApiError> {
-        let is_new = |response: &v1::SubscribeResponse| {
+        let has_newer_events = |response: &v1::SubscribeResponse| {
             let Some(ResponseKind::Events(v1::Events { lane: Some(lane), events, .. })) = &response.response
             else {
                 return false;
             };
-            let end = Lane::try_from(lane)
+            let known_end_offset = Lane::try_from(lane)
                 .map_or(0, |lane| known_ends.previous.next(lane.origin, lane.partition).0);
-            events.last().is_some_and(|last| last.offset >= end)
+            events.last().is_some_and(|last| last.offset >= known_end_offset)
         };
-        if !received.iter().any(is_new) {
+        if !received.iter().any(has_newer_events) {
             return Ok(());
         }
-        let mut ends = Cursor::start(self.id.stream);
+        let mut lane_ends = Cursor::start(self.id.stream);
         for extent in self.manager.queue_extents(self.id.stream).await? {
-            let end = self.manager.reads().blocked_at(&extent).unwrap_or(extent.end);
-            ends.set(extent.lane.origin, extent.lane.partition, end);
+            let known_end_offset = self.manager.reads().blocked_at(&extent).unwrap_or(extent.end_offset);
+            lane_ends.set(extent.lane.origin, extent.lane.partition, known_end_offset);
         }
         let has_added_partitions =
             self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());
-        self.update(|queue_state, _| queue_state.queue.set_end_offsets(ends.lanes(), has_added_partitions))?;
-        known_ends.previous = std::mem::replace(&mut known_ends.latest, ends);
+        self.update(|queue_state, _| {
+            queue_state.queue.set_end_offsets(lane_ends.lanes(), has_added_partitions)
+        })?;
+        known_ends.previous = std::mem::replace(&mut known_ends.latest, lane_ends);
         Ok(())
     }
 
@@ -198,7 +201,8 @@ impl QueueHandle {
                         queue_state.queue.on_gap(lane, Offset(next));
                     }
                     Some(ResponseKind::Mark(mark)) => {
-                        // A lane may end with transaction markers, which must not count as lost once they are dropped.
+                        // Skip to the subscription's cursor, so that transaction markers at the end of a lane do not
+                        // count as lost events once retention deletes them.
                         if let Ok(cursor) = Cursor::from_bytes(&mark.cursor) {
                             cursor.lanes().for_each(|(lane, next)| queue_state.queue.skip_to(lane, next));
                         }
@@ -213,9 +217,9 @@ impl QueueHandle {
         })?;
         if has_caught_up? {
             // Wake workers that did not ask to wait, so that they get an empty response.
-            self.cell.event_available.notify_waiters();
+            self.group_cell.event_available.notify_waiters();
         }
-        self.cell.event_available.notify_one();
+        self.group_cell.event_available.notify_one();
         Ok(())
     }
 }
@@ -228,7 +232,10 @@ fn decode_messages(mut framed: Bytes) -> Result<Vec<v1::SubscribeResponse>, ApiE
         framed.advance(1);
         let len = framed.get_u32() as usize;
         if len > framed.len() {
-            return Err(ApiError::new(Reason::Internal, "internal error: a queue received a truncated response while reading its stream"));
+            return Err(ApiError::new(
+                Reason::Internal,
+                "internal error: a queue received a truncated response while reading its stream",
+            ));
         }
         messages.push(decode(framed.split_to(len))?);
     }
@@ -241,15 +248,18 @@ mod tests {
 
     #[test]
     fn framed_messages_round_trip() {
-        let mark = |cursor: &'static [u8]| v1::SubscribeResponse {
+        let mark_response = |cursor: &'static [u8]| v1::SubscribeResponse {
             response: Some(ResponseKind::Mark(v1::Mark { cursor: cursor.into(), ..v1::Mark::default() })),
         };
         let mut framed = Vec::new();
         for cursor in [&b"one"[..], b"", b"three"] {
-            meridian_wire::append_grpc_frame(&mark(cursor), &mut framed);
+            meridian_wire::append_grpc_frame(&mark_response(cursor), &mut framed);
         }
         let framed = Bytes::from(framed);
-        assert_eq!(decode_messages(framed.clone()).unwrap(), [mark(b"one"), mark(b""), mark(b"three")]);
+        assert_eq!(
+            decode_messages(framed.clone()).unwrap(),
+            [mark_response(b"one"), mark_response(b""), mark_response(b"three")]
+        );
         assert!(decode_messages(framed.slice(..framed.len() - 1)).is_err());
         assert_eq!(decode_messages(Bytes::new()).unwrap(), []);
     }

@@ -48,7 +48,8 @@ impl Drop for WaiterGuard {
     }
 }
 
-/// Leases whose events have not been delivered yet. On drop, the remaining ones are released as untried.
+/// Leases whose events have not been delivered yet. On drop, the remaining leases are released without counting as
+/// delivery attempts.
 struct LeaseGuard<'a> {
     queue: &'a QueueHandle,
     leases: BTreeMap<EventPosition, u64>,
@@ -66,9 +67,9 @@ impl Drop for LeaseGuard<'_> {
 impl QueueHandle {
     /// Returns events for a worker, or none once its wait time has elapsed. The service has validated the request.
     pub async fn receive(&self, request: &v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
-        let _waiter = WaiterGuard::new(&self.cell);
-        let started = Instant::now();
-        let deadline = started + Duration::from_millis(request.wait_ms);
+        let _waiter = WaiterGuard::new(&self.group_cell);
+        let started_at = Instant::now();
+        let deadline = started_at + Duration::from_millis(request.wait_ms);
         let lease_request = LeaseRequest {
             worker: worker_key(&request.worker, &request.worker_id),
             max_events: request.max_events.max(1) as usize,
@@ -78,9 +79,10 @@ impl QueueHandle {
         };
         let mut was_isolating = false;
         loop {
-            // A worker that may not be eligible for an event must not consume the wake-up of one that is.
+            // Only a worker that accepts any event waits for the single wake-up. Any other might take the wake-up and
+            // leave the event unclaimed.
             let notified =
-                self.cell.event_available.notified(lease_request.lanes.matches_all() && !was_isolating);
+                self.group_cell.event_available.notified(lease_request.lanes.matches_all() && !was_isolating);
             self.start_tasks(true)?;
             let ((leased, next_event_at, has_caught_up, stalled, is_isolating), ticket) =
                 self.update(|queue_state, now| {
@@ -95,17 +97,17 @@ impl QueueHandle {
                 })?;
             // Wake the reader even if nothing was leased, because events may have left the buffer to wait behind
             // others with the same key.
-            self.cell.prefetch_consumed.notify_one();
+            self.group_cell.prefetch_consumed.notify_one();
             if !leased.is_empty() {
                 // Wake the next worker now, so that it need not wait for this delivery.
-                self.cell.event_available.notify_next();
+                self.group_cell.event_available.notify_next();
                 let events = self.deliver(leased, ticket).await?;
                 if !events.is_empty() {
                     return Ok(v1::ReceiveResponse { events, stalled, ..Default::default() });
                 }
             }
             if std::mem::replace(&mut was_isolating, is_isolating) != is_isolating {
-                self.cell.event_available.notify_next();
+                self.group_cell.event_available.notify_next();
                 continue;
             }
             // The reader pauses when memory is full, so the queue cannot be reported as empty.
@@ -113,7 +115,7 @@ impl QueueHandle {
                 return Err(self.coordinator.memory.full_error());
             }
             let deadline =
-                if has_caught_up { deadline } else { deadline.max(started + INITIAL_READ_TIMEOUT) };
+                if has_caught_up { deadline } else { deadline.max(started_at + INITIAL_READ_TIMEOUT) };
             if self.manager.is_draining() {
                 return Err(self.manager.not_ready_error());
             }
@@ -146,14 +148,14 @@ impl QueueHandle {
         ticket: WriteTicket,
     ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
         let leases = leased.iter().map(|leased| (leased.position, leased.lease_id)).collect();
-        let mut guard = LeaseGuard { queue: self, leases };
+        let mut lease_guard = LeaseGuard { queue: self, leases };
         // The maintenance task must run to expire these leases.
         self.start_tasks(true)?;
-        let mut first_untrimmed = BTreeMap::new();
+        let mut first_untrimmed_offsets = BTreeMap::new();
         for LeasedEvent { position, content, .. } in &mut leased {
             // The event may have been prefetched before it was trimmed.
             if position.offset
-                < *first_untrimmed
+                < *first_untrimmed_offsets
                     .entry(position.lane)
                     .or_insert_with(|| self.manager.reads().first_untrimmed(position.lane))
             {
@@ -177,7 +179,7 @@ impl QueueHandle {
                 continue;
             }
             let Some(content) = content.or_else(|| contents.remove(&position)) else {
-                guard.leases.remove(&position);
+                lease_guard.leases.remove(&position);
                 if unavailable_lanes.contains(&position.lane) {
                     delayed_leases.insert(position, lease_id);
                 } else {
@@ -191,7 +193,7 @@ impl QueueHandle {
                 continue;
             }
             response_bytes += content.bytes();
-            guard.leases.remove(&position);
+            lease_guard.leases.remove(&position);
             events.push(v1::LeasedEvent {
                 lease: encode_lease(&self.id, position, lease_id).into(),
                 lane: Some(position.lane.into()),
@@ -224,7 +226,7 @@ impl QueueHandle {
                 let _ = queue_state.queue.settle(position, lease_id, outcome, now);
             }
         })?;
-        self.cell.event_available.notify_one();
+        self.group_cell.event_available.notify_one();
         Ok(())
     }
 }

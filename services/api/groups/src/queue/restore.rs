@@ -40,7 +40,7 @@ impl QueueHandle {
             ApiError::new(Reason::GroupInUse, message)
         })?;
         self.start_tasks(false)?;
-        self.cell.maintenance_due.notify_one();
+        self.group_cell.maintenance_due.notify_one();
         self.wait_persisted(ticket).await?;
         Ok(v1::RestoreQueueResponse { repeated })
     }

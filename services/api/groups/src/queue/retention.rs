@@ -11,16 +11,16 @@ use crate::runtime::coordinator::{Coordinator, GroupCell};
 use meridian_reads::extents::Extent;
 
 impl GroupManager {
-    /// Returns the first offset of each lane that any reachable region retains. Other regions are queried only for
-    /// lanes that start after `needed_from` here.
+    /// Returns each lane's lowest offset that any reachable region retains. Other regions are queried only if this
+    /// region's copy of the lane starts after `needed_from`.
     pub(super) async fn first_retained_offsets(
         &self,
         needed_from: &Cursor,
     ) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.queue_extents(needed_from.stream).await?;
-        let incomplete_extents = extents
-            .iter()
-            .filter(|extent| extent.start > needed_from.next(extent.lane.origin, extent.lane.partition));
+        let incomplete_extents = extents.iter().filter(|extent| {
+            extent.start_offset > needed_from.next(extent.lane.origin, extent.lane.partition)
+        });
         let shards: BTreeSet<ShardId> =
             incomplete_extents.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
         let remote_ranges = match shards.is_empty() {
@@ -28,10 +28,11 @@ impl GroupManager {
             false => self.reads().remote_ranges(needed_from.stream, &shards, None).await,
         };
         let lane_start = |extent: &Extent| {
-            let starts = remote_ranges.get(&extent.lane).into_iter().flatten().map(|range| range.start);
+            let starts =
+                remote_ranges.get(&extent.lane).into_iter().flatten().map(|range| range.start_offset);
             (
                 extent.lane,
-                starts.fold(extent.start, Offset::min).max(self.reads().first_untrimmed(extent.lane)),
+                starts.fold(extent.start_offset, Offset::min).max(self.reads().first_untrimmed(extent.lane)),
             )
         };
         Ok(extents.iter().map(lane_start).collect())
@@ -55,8 +56,8 @@ impl GroupManager {
         Ok(start)
     }
 
-    /// Moves a queue without workers past upcoming transaction markers and aborted events, because once retention drops
-    /// them they look like lost events.
+    /// Advances a queue that has no workers past transaction markers and aborted events. Otherwise those offsets would
+    /// count as lost events once retention deletes them.
     pub async fn skip_hidden_events(&self, coordinator: &Coordinator, id: &GroupId, cell: &GroupCell) {
         let read_cursor = cell.lock().and_then(|state| {
             state
@@ -68,16 +69,16 @@ impl GroupManager {
         let Some(read_cursor) = read_cursor.filter(|_| self.gateway().transactions_enabled()) else { return };
         for extent in self.queue_extents(id.stream).await.unwrap_or_default() {
             let first_offset = read_cursor.next(extent.lane.origin, extent.lane.partition);
-            let next = if first_offset < extent.start {
+            let next_visible_offset = if first_offset < extent.start_offset {
                 first_offset
             } else {
                 self.next_visible_offset(&extent, first_offset).await
             };
-            if next > first_offset
+            if next_visible_offset > first_offset
                 && let Some(mut state) = cell.lock()
                 && let Some(queue_state) = &mut state.queue_state
             {
-                queue_state.queue.skip_hidden(extent.lane, first_offset, next);
+                queue_state.queue.skip_hidden(extent.lane, first_offset, next_visible_offset);
                 coordinator.persist_queue(id, &mut state);
             }
         }

@@ -20,7 +20,7 @@ pub(super) async fn withheld_by_transaction(
         return None;
     }
     let (batches, _, permit) = manager.read_batches(lane, offset).await.ok()?;
-    let hidden_reason = no_event_reason(
+    let hidden_reason = undeliverable_reason(
         batches.iter().find(|batch| (batch.base_offset..batch.next_offset()).contains(&offset))?,
     );
     drop((batches, permit));
@@ -35,7 +35,7 @@ pub(super) async fn withheld_by_transaction(
 }
 
 /// Returns why a batch is never delivered, or `None` if it can be.
-fn no_event_reason(batch: &LaneBatch) -> Option<&'static str> {
+fn undeliverable_reason(batch: &LaneBatch) -> Option<&'static str> {
     match batch.transaction_status {
         TransactionStatus::Aborted => Some("its transaction was aborted"),
         TransactionStatus::Unknown => Some("the outcome of its transaction is unknown in this region"),
@@ -48,7 +48,7 @@ fn no_event_reason(batch: &LaneBatch) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, Marker, set_transactional_flag};
+    use meridian_batch::{BatchBuilder, Codec, Event, TransactionMarker, set_transactional_flag};
     use meridian_types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 
     use super::*;
@@ -59,7 +59,7 @@ mod tests {
         events.push(&Event::default()).unwrap();
         let events = set_transactional_flag(events.build().unwrap());
         let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
-        let marker = Marker {
+        let marker = TransactionMarker {
             producer,
             epoch,
             is_committed: false,
@@ -67,7 +67,7 @@ mod tests {
             fences_previous_epoch: false,
         };
         let reason_for = |batch, transaction_status| {
-            no_event_reason(&LaneBatch {
+            undeliverable_reason(&LaneBatch {
                 base_offset: Offset(0),
                 event_count: 1,
                 hlc: 1,

@@ -20,12 +20,12 @@ pub struct CatchUpEstimator(Mutex<HashMap<GroupId, VecDeque<(Instant, u64)>>>);
 impl CatchUpEstimator {
     /// Records a group's lag in events, and returns the estimated milliseconds until it reaches zero. Returns `None` if
     /// that is unknown or the lag is not shrinking.
-    pub fn observe(&self, id: &GroupId, lag: u64, now: Instant) -> Option<u64> {
-        let mut groups = self.0.lock();
-        if groups.len() >= MAX_TRACKED_GROUPS && !groups.contains_key(id) {
-            groups.clear();
+    pub fn observe(&self, id: &GroupId, lag_events: u64, now: Instant) -> Option<u64> {
+        let mut samples_by_group = self.0.lock();
+        if samples_by_group.len() >= MAX_TRACKED_GROUPS && !samples_by_group.contains_key(id) {
+            samples_by_group.clear();
         }
-        let samples = groups.entry(id.clone()).or_default();
+        let samples = samples_by_group.entry(id.clone()).or_default();
         while samples
             .pop_front_if(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) > SAMPLE_WINDOW)
             .is_some()
@@ -35,16 +35,17 @@ impl CatchUpEstimator {
             .back()
             .is_none_or(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) >= MIN_SAMPLE_INTERVAL)
         {
-            samples.push_back((now, lag));
+            samples.push_back((now, lag_events));
         }
-        if lag == 0 {
+        if lag_events == 0 {
             return None;
         }
         let (sampled_at, previous_lag) = oldest_sample
             .filter(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) >= MIN_SAMPLE_INTERVAL)?;
-        let lag_reduction = previous_lag.checked_sub(lag).filter(|lag_reduction| *lag_reduction > 0)?;
+        let lag_reduction =
+            previous_lag.checked_sub(lag_events).filter(|lag_reduction| *lag_reduction > 0)?;
         let elapsed_ms = now.saturating_duration_since(sampled_at).as_millis();
-        u64::try_from(u128::from(lag) * elapsed_ms / u128::from(lag_reduction)).ok()
+        u64::try_from(u128::from(lag_events) * elapsed_ms / u128::from(lag_reduction)).ok()
     }
 }
 

@@ -85,7 +85,7 @@ pub struct GroupState {
     /// The stream's last known partition count.
     pub partition_count: u32,
     last_used_at: Instant,
-    reservation: Option<MemoryReservation>,
+    memory_reservation: Option<MemoryReservation>,
 }
 
 impl GroupState {
@@ -103,7 +103,7 @@ impl GroupState {
             last_write_ticket,
             partition_count: 0,
             last_used_at: now,
-            reservation: None,
+            memory_reservation: None,
         }
     }
 }
@@ -150,11 +150,11 @@ impl GroupCell {
 pub struct Coordinator {
     pub leader: ShardHandle,
     epoch: LeaderEpoch,
-    pub writer: RowWriter,
+    pub row_writer: RowWriter,
     /// The memory budget for groups and queues, shared by all coordinators on this node.
     pub memory: Arc<GroupMemory>,
     pub latest_hlcs: Arc<LatestHlcs>,
-    cells: Mutex<HashMap<GroupId, Arc<GroupCell>>>,
+    group_cells: Mutex<HashMap<GroupId, Arc<GroupCell>>>,
     /// The shard's transactions, loaded on first use.
     pub transactions: OnceCell<Mutex<Transactions>>,
     /// Notified when a transaction has ended on all its participants.
@@ -166,12 +166,12 @@ pub struct Coordinator {
 impl Coordinator {
     /// Returns the group's in-memory state holder, creating an empty one if necessary.
     pub fn group_cell(&self, id: &GroupId) -> Arc<GroupCell> {
-        self.cells.lock().entry(id.clone()).or_default().clone()
+        self.group_cells.lock().entry(id.clone()).or_default().clone()
     }
 
     /// Returns all groups in memory.
-    pub fn cells(&self) -> Vec<(GroupId, Arc<GroupCell>)> {
-        self.cells.lock().iter().map(|(id, cell)| (id.clone(), cell.clone())).collect()
+    pub fn group_cells(&self) -> Vec<(GroupId, Arc<GroupCell>)> {
+        self.group_cells.lock().iter().map(|(id, cell)| (id.clone(), cell.clone())).collect()
     }
 
     /// Queues the group's row and its queue's changed rows for the log.
@@ -182,7 +182,7 @@ impl Coordinator {
             // Write the group and queue rows together, because queue rows are ignored if their term (ownership
             // generation) differs from the group's.
             rows.extend(state.queue_state.iter_mut().flat_map(|queue_state| queue_state.queue.take_rows(id)));
-            state.last_write_ticket = self.writer.enqueue(rows);
+            state.last_write_ticket = self.row_writer.enqueue(rows);
             self.update_memory_usage(state);
             cell.membership_changed.send_replace(());
         }
@@ -193,7 +193,7 @@ impl Coordinator {
         let rows =
             state.queue_state.as_mut().map_or_else(Vec::new, |queue_state| queue_state.queue.take_rows(id));
         if !rows.is_empty() {
-            state.last_write_ticket = self.writer.enqueue(rows);
+            state.last_write_ticket = self.row_writer.enqueue(rows);
         }
         self.update_memory_usage(state);
     }
@@ -202,8 +202,11 @@ impl Coordinator {
     fn update_memory_usage(&self, state: &mut GroupState) {
         let queue_bytes =
             state.queue_state.as_ref().map_or(0, |queue_state| queue_state.queue.memory_bytes());
-        let bytes = estimate_group_bytes(state.group.as_ref()) + queue_bytes;
-        state.reservation.get_or_insert_with(|| MemoryReservation::new(&self.memory)).set(bytes);
+        let total_bytes = estimate_group_bytes(state.group.as_ref()) + queue_bytes;
+        state
+            .memory_reservation
+            .get_or_insert_with(|| MemoryReservation::new(&self.memory))
+            .resize(total_bytes);
     }
 
     /// Waits until a majority confirms, after this call began, that this node still leads the shard. A partitioned
@@ -218,12 +221,12 @@ impl Coordinator {
 
     /// Whether this coordinator has lost its leadership or failed to write to the log.
     pub fn is_stale(&self) -> bool {
-        self.writer.has_failed() || self.leader.progress().leader_epoch != Some(self.epoch)
+        self.row_writer.has_failed() || self.leader.progress().leader_epoch != Some(self.epoch)
     }
 
     /// Expires sessions and evicts idle groups. Returns `false` if nothing remains in memory.
     fn tick(&self, now: Now) -> bool {
-        for (id, cell) in self.cells() {
+        for (id, cell) in self.group_cells() {
             let Some(state) = cell.state.get() else {
                 // The group is still loading, or loading failed and no request is waiting for it.
                 self.remove_unused(&id, &cell);
@@ -242,7 +245,7 @@ impl Coordinator {
                 continue;
             }
             let is_idle = now.instant.saturating_duration_since(state.last_used_at) > IDLE_TIMEOUT;
-            if is_idle && self.writer.is_committed(state.last_write_ticket) {
+            if is_idle && self.row_writer.is_committed(state.last_write_ticket) {
                 drop(state);
                 self.remove_unused(&id, &cell);
             }
@@ -252,15 +255,17 @@ impl Coordinator {
 
     /// Whether any groups or transactions are in memory.
     fn has_loaded_state(&self) -> bool {
-        !self.cells.lock().is_empty() || self.transactions.get().is_some_and(|table| !table.lock().is_empty())
+        !self.group_cells.lock().is_empty()
+            || self.transactions.get().is_some_and(|table| !table.lock().is_empty())
     }
 
-    /// Evicts a cell that only the caller and the map refer to.
+    /// Evicts a group from memory if only the caller and the coordinator's map refer to it.
     fn remove_unused(&self, id: &GroupId, cell: &Arc<GroupCell>) {
-        let mut cells = self.cells.lock();
-        // The last holder may have made a change that is not committed yet.
-        let is_persisted =
-            || cell.state.get().is_none_or(|state| self.writer.is_committed(state.lock().last_write_ticket));
+        let mut cells = self.group_cells.lock();
+        // Do not evict the group while its last change is still uncommitted.
+        let is_persisted = || {
+            cell.state.get().is_none_or(|state| self.row_writer.is_committed(state.lock().last_write_ticket))
+        };
         if Arc::strong_count(cell) == 2 && is_persisted() {
             cells.remove(id);
         }
@@ -277,9 +282,9 @@ pub struct Coordinators {
 
 impl Coordinators {
     /// `memory_bytes` is the approximate memory limit for all groups and queues.
-    pub fn new(clock: Arc<dyn Clock>, last_stored: LatestHlcs, memory_bytes: u64) -> Self {
+    pub fn new(clock: Arc<dyn Clock>, latest_hlcs: LatestHlcs, memory_bytes: u64) -> Self {
         let memory = GroupMemory::new(memory_bytes);
-        Self { clock, memory, latest_hlcs: Arc::new(last_stored), by_shard: Arc::default() }
+        Self { clock, memory, latest_hlcs: Arc::new(latest_hlcs), by_shard: Arc::default() }
     }
 
     /// Returns the live coordinators of all shards with groups in memory.
@@ -299,14 +304,14 @@ impl Coordinators {
             return Some(existing.clone());
         }
         let memory = self.memory.clone();
-        let writer = RowWriter::new(leader.clone(), epoch, memory.clone());
+        let row_writer = RowWriter::new(leader.clone(), epoch, memory.clone());
         let coordinator = Arc::new(Coordinator {
             leader: leader.clone(),
             epoch,
-            writer,
+            row_writer,
             memory,
             latest_hlcs: self.latest_hlcs.clone(),
-            cells: Mutex::default(),
+            group_cells: Mutex::default(),
             transactions: OnceCell::new(),
             transaction_ended: watch::Sender::new(()),
             kafka_write_lock: tokio::sync::Mutex::default(),

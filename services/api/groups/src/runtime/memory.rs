@@ -31,7 +31,7 @@ pub(super) fn estimate_group_bytes(group: Option<&Group>) -> usize {
         + group.map_or(0, |group| {
             group.members.len() * MEMBER_ESTIMATE_BYTES
                 + group.ownership.len() * PARTITION_ESTIMATE_BYTES
-                + group.note_bytes
+                + group.offset_metadata_bytes
         })
 }
 
@@ -66,43 +66,43 @@ impl GroupMemory {
 
     /// Returns the OVERLOADED error for a request that needs more memory.
     pub fn full_error(&self) -> ApiError {
-        let limit = self.limit_bytes;
+        let limit_bytes = self.limit_bytes;
         let message = format!(
-            "this node has reached its memory limit of {limit} bytes for consumer groups and work \
+            "this node has reached its memory limit of {limit_bytes} bytes for consumer groups and work \
              queues; try again, reduce the number of leased and delayed events, or raise \
              limits.group_bytes"
         );
-        ApiError::new(Reason::Overloaded, message).with("limit_bytes", limit).retry_after(RETRY_AFTER)
+        ApiError::new(Reason::Overloaded, message).with("limit_bytes", limit_bytes).retry_after(RETRY_AFTER)
     }
 }
 
 /// A reserved part of the [`GroupMemory`] budget, released on drop.
 pub(crate) struct MemoryReservation {
     memory: Arc<GroupMemory>,
-    bytes: u64,
+    reserved_bytes: u64,
 }
 
 impl MemoryReservation {
     pub fn new(memory: &Arc<GroupMemory>) -> Self {
-        Self { memory: memory.clone(), bytes: 0 }
+        Self { memory: memory.clone(), reserved_bytes: 0 }
     }
 
-    pub fn set(&mut self, bytes: usize) {
-        let previous_bytes = std::mem::replace(&mut self.bytes, bytes as u64);
+    pub fn resize(&mut self, bytes: usize) {
+        let previous_bytes = std::mem::replace(&mut self.reserved_bytes, bytes as u64);
         // Wrapping arithmetic turns the addition into a subtraction when the reservation shrinks.
-        self.memory.used_bytes.fetch_add(self.bytes.wrapping_sub(previous_bytes), Ordering::Relaxed);
+        self.memory.used_bytes.fetch_add(self.reserved_bytes.wrapping_sub(previous_bytes), Ordering::Relaxed);
     }
 
-    /// Whether this reservation may grow. The only reservation always may, because a lowered limit would otherwise
-    /// block it permanently.
+    /// Whether this reservation may grow. If it is the only reservation, it may exceed the limit, because a lowered
+    /// limit would otherwise block its queue permanently.
     pub fn can_grow(&self) -> bool {
-        !self.memory.is_full() || self.memory.used_bytes.load(Ordering::Relaxed) <= self.bytes
+        !self.memory.is_full() || self.memory.used_bytes.load(Ordering::Relaxed) <= self.reserved_bytes
     }
 }
 
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
-        self.set(0);
+        self.resize(0);
     }
 }
 
@@ -114,17 +114,17 @@ mod tests {
     fn limits_total_of_all_reservations() {
         let memory = GroupMemory::new(1000);
         let (mut first, mut second) = (MemoryReservation::new(&memory), MemoryReservation::new(&memory));
-        first.set(900);
+        first.resize(900);
         assert!(first.can_grow() && !memory.is_full());
-        first.set(1100);
+        first.resize(1100);
         assert!(first.can_grow() && memory.is_full(), "nobody else takes anything");
-        second.set(10);
+        second.resize(10);
         assert!(!first.can_grow() && !second.can_grow());
         assert!(memory.check_group_capacity().is_ok(), "they take little");
         assert!(memory.full_error().message.contains("limits.group_bytes"));
-        first.set(50);
+        first.resize(50);
         assert!(second.can_grow() && !memory.is_full());
-        first.set(usize::try_from(GROUP_HEADROOM_BYTES).unwrap() + 1000);
+        first.resize(usize::try_from(GROUP_HEADROOM_BYTES).unwrap() + 1000);
         assert_eq!(memory.check_group_capacity().unwrap_err().reason, Reason::Overloaded);
         drop(first);
         assert!(memory.check_group_capacity().is_ok());

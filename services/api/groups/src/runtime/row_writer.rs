@@ -16,8 +16,8 @@ use super::memory::{GroupMemory, MemoryReservation};
 
 /// Approximate size of the rows in one frame.
 const TARGET_FRAME_BYTES: usize = 4 << 20;
-/// New work is rejected above this backlog, because a region without a quorum commits nothing for as long as the outage
-/// lasts.
+/// Maximum size of uncommitted state rows before new work is rejected. Without a limit, the backlog would keep growing
+/// while the region has no quorum.
 const MAX_PENDING_BYTES: usize = 64 << 20;
 /// Maximum wait for a commit, for example when the disk is full or the region has no quorum.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,7 +95,7 @@ impl PendingRows {
 
     fn update_reservation(&mut self) {
         if let Some(memory_reservation) = &mut self.reservation {
-            memory_reservation.set(self.backlog.bytes() + self.in_flight_bytes);
+            memory_reservation.resize(self.backlog.bytes() + self.in_flight_bytes);
         }
     }
 }
@@ -119,8 +119,8 @@ impl RowWriter {
         Self { pending_rows, wake_tx, progress, memory }
     }
 
-    /// Queues the rows of one change. They are committed together if they fit in a frame, and never before rows queued
-    /// earlier.
+    /// Queues the state rows of one change for the shard log. They are committed atomically if they fit in one log
+    /// frame, and always in queue order.
     pub fn enqueue(&self, rows: Vec<StateRow>) -> WriteTicket {
         let ticket = self.pending_rows.lock().add(rows);
         self.wake_tx();
@@ -146,14 +146,14 @@ impl RowWriter {
     }
 
     /// Waits until the change with this ticket, and all earlier ones, are committed.
-    pub async fn until_committed(&self, ticket: WriteTicket) -> Result<(), CommitError> {
+    pub async fn wait_committed(&self, ticket: WriteTicket) -> Result<(), CommitError> {
         let mut progress = self.progress.clone();
-        let is_settled = |progress: &CommitProgress| match progress {
+        let is_committed_or_failed = |progress: &CommitProgress| match progress {
             CommitProgress::CommittedThrough(committed_ticket) => *committed_ticket >= ticket,
             CommitProgress::Failed => true,
         };
-        let settled = progress.wait_for(is_settled);
-        match tokio::time::timeout(COMMIT_TIMEOUT, settled).await {
+        let commit_wait = progress.wait_for(is_committed_or_failed);
+        match tokio::time::timeout(COMMIT_TIMEOUT, commit_wait).await {
             Ok(Ok(progress)) if matches!(*progress, CommitProgress::CommittedThrough(_)) => Ok(()),
             Ok(_) => Err(CommitError::NotLeader),
             Err(_) => Err(CommitError::TimedOut),
@@ -166,8 +166,8 @@ impl RowWriter {
 
     /// Whether the backlog is so large that new work must be rejected.
     pub fn is_backlogged(&self) -> bool {
-        let limit = if self.memory.is_exhausted() { TARGET_FRAME_BYTES } else { MAX_PENDING_BYTES };
-        self.pending_rows.lock().backlog.bytes() > limit
+        let limit_bytes = if self.memory.is_exhausted() { TARGET_FRAME_BYTES } else { MAX_PENDING_BYTES };
+        self.pending_rows.lock().backlog.bytes() > limit_bytes
     }
 
     /// Whether a write failed, in which case the in-memory state may be ahead of the log.
@@ -184,12 +184,13 @@ pub struct RowRewrite<'a> {
 }
 
 impl RowRewrite<'_> {
-    /// Waits until all earlier changes are committed. Read the rows once those changes are applied.
+    /// Waits until all changes queued before the rewrite are committed. The caller must also wait for them to be
+    /// applied before it reads the state rows.
     pub async fn until_readable(&self) -> Result<(), CommitError> {
-        self.writer.until_committed(self.start_ticket).await
+        self.writer.wait_committed(self.start_ticket).await
     }
 
-    /// Queues the rows that were read, and ends the rewrite.
+    /// Queues the state rows that were read back from the shard log for writing again, and ends the rewrite.
     pub fn enqueue(self, rows: Vec<StateRow>) -> WriteTicket {
         let ticket = self.writer.pending_rows.lock().add_rewritten(rows);
         self.writer.wake_tx();
@@ -213,8 +214,8 @@ async fn run_writer(
         let (last_ticket, frames) = pending.lock().take_frames();
         for payload in frames.into_iter().map(|rows| StateRow::encode_all(&rows)) {
             // This node may have lost and regained the shard. State from the old epoch must not overwrite newer rows.
-            let is_deposed = leader.progress().leader_epoch != Some(epoch);
-            if is_deposed || leader.store_rows(TenantId(0), payload).await.is_err() {
+            let has_lost_leadership = leader.progress().leader_epoch != Some(epoch);
+            if has_lost_leadership || leader.store_rows(TenantId(0), payload).await.is_err() {
                 progress_tx.send_replace(CommitProgress::Failed);
                 return;
             }

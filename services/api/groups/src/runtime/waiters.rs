@@ -7,32 +7,36 @@ use tokio::sync::futures::Notified;
 #[derive(Default)]
 pub struct WaitingWorkers {
     /// Workers that accept any event. Only one worker is woken, and it wakes the next.
-    unfiltered: Notify,
+    any_lane_workers: Notify,
     /// Workers that accept only some lanes. All are woken, because the first may not want the new event.
-    lane_filtered: Notify,
+    lane_filtered_workers: Notify,
 }
 
 impl WaitingWorkers {
     /// Signals that an event may be available.
     pub fn notify_one(&self) {
-        self.unfiltered.notify_one();
-        self.lane_filtered.notify_waiters();
+        self.any_lane_workers.notify_one();
+        self.lane_filtered_workers.notify_waiters();
     }
 
     /// Wakes all workers.
     pub fn notify_waiters(&self) {
-        self.unfiltered.notify_waiters();
-        self.lane_filtered.notify_waiters();
+        self.any_lane_workers.notify_waiters();
+        self.lane_filtered_workers.notify_waiters();
     }
 
     /// Wakes the next worker to take the events that the previous one left.
     pub fn notify_next(&self) {
-        self.unfiltered.notify_one();
+        self.any_lane_workers.notify_one();
     }
 
     /// Returns a future for the next wake-up. Call this before checking the queue, so that no later notification is
     /// missed.
     pub fn notified(&self, accepts_any_lane: bool) -> Notified<'_> {
-        if accepts_any_lane { self.unfiltered.notified() } else { self.lane_filtered.notified() }
+        if accepts_any_lane {
+            self.any_lane_workers.notified()
+        } else {
+            self.lane_filtered_workers.notified()
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
-use meridian_batch::Marker;
+use meridian_batch::TransactionMarker;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::TransactionKey;
 use meridian_types::{Cursor, Lane, Offset, Partition, ProducerEpoch, ProducerId, StreamId, TenantId};
@@ -55,15 +55,16 @@ impl GroupManager {
         tenant: Option<TenantId>,
         transaction: &v1::StoredTransaction,
     ) -> Result<(), CommitError> {
-        // Until the decision is persisted, the next coordinator could decide differently.
-        let ticket = coordinator.writer.last_ticket();
-        while let Err(error) = coordinator.writer.until_committed(ticket).await {
+        // Wait until the commit or abort decision is persisted, because until then a new coordinator could decide
+        // differently.
+        let decision_ticket = coordinator.row_writer.last_ticket();
+        while let Err(error) = coordinator.row_writer.wait_committed(decision_ticket).await {
             if error == CommitError::NotLeader {
                 return Err(error);
             }
         }
         let producer = transaction.producer.unwrap_or_default();
-        let marker = Marker {
+        let marker = TransactionMarker {
             producer: ProducerId(producer.id),
             epoch: ProducerEpoch(i16::try_from(producer.epoch).unwrap_or(i16::MAX)),
             is_committed: transaction.state() == State::Committing,
@@ -95,15 +96,15 @@ impl GroupManager {
         &self,
         stream: StreamId,
         partition: Partition,
-        marker: Marker,
+        marker: TransactionMarker,
     ) -> Result<(), ApiError> {
         let state = self.catalog().state();
         let Some(row) = state.stream(stream) else { return self.ok_if_deleted(stream) };
         let ack_policy =
             AckPolicy { min_regions: row.settings.min_regions, deadline: Instant::now() + MARKER_TIMEOUT };
-        let queued =
+        let queued_marker =
             self.gateway().enqueue(self.gateway().check_marker(row, partition, marker, ack_policy)?).await?;
-        match self.gateway().finish_publish(queued).await {
+        match self.gateway().finish_publish(queued_marker).await {
             // The lane already has this producer epoch or a later one, so end its open transaction with a marker that
             // does not fence.
             Err(error)
@@ -113,7 +114,7 @@ impl GroupManager {
                 let non_fencing_marker = self.gateway().check_marker(
                     row,
                     partition,
-                    Marker { fences_previous_epoch: false, ..marker },
+                    TransactionMarker { fences_previous_epoch: false, ..marker },
                     ack_policy,
                 )?;
                 self.gateway()
@@ -151,8 +152,8 @@ impl GroupManager {
         self.call_coordinator(&id, Vec::new(), Ask::CommitOfTransaction(commit)).await.map(drop)
     }
 
-    /// Succeeds if the unknown stream was deleted and so needs no update. Otherwise it may be new and not yet in this
-    /// node's catalog.
+    /// Handles a stream that is missing from this node's catalog. Succeeds if the stream was deleted, and otherwise
+    /// returns a not-ready error, because the stream may be new.
     fn ok_if_deleted(&self, stream: StreamId) -> Result<(), ApiError> {
         if self.catalog().state().is_deleted(stream) { Ok(()) } else { Err(self.not_ready_error()) }
     }

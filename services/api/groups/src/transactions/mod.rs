@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use meridian_coordination::group::Now;
 use meridian_coordination::stored::GroupId;
-use meridian_coordination::transactions::{COORDINATOR_GROUP, KEY_PREFIX, Transactions};
+use meridian_coordination::transactions::{COORDINATOR_GROUP, TRANSACTION_KEY_PREFIX, Transactions};
 use meridian_types::{StreamId, TenantId};
 use meridian_wire::{ApiError, v1};
 use parking_lot::Mutex;
@@ -58,30 +58,32 @@ impl GroupManager {
                 .lock()
                 .release_if_owner_invalid(&key, |owner| self.catalog().state().can_publish_in(owner, tenant));
         }
-        let apply = || {
+        let apply_request = || {
             self.update_transactions(coordinator, transactions, |transactions, now| {
                 transactions.handle_request(tenant, request, now)
             })
         };
         let mut completions = coordinator.transaction_ended.subscribe();
-        let (mut response, mut ticket) = apply();
+        let (mut response, mut write_ticket) = apply_request();
         let is_decided =
             matches!(request.ask, Some(Operation::Commit(_))) && response.refusal() == Refusal::Unspecified;
         if is_decided || response.refusal() == Refusal::Ending {
             let completion = completions.wait_for(|()| !transactions.lock().is_ending(&key));
             let _ = tokio::time::timeout(COMPLETION_TIMEOUT, completion).await;
             if !is_decided {
-                (response, ticket) = apply();
+                (response, write_ticket) = apply_request();
             }
         }
-        match ticket {
-            Some(ticket) => coordinator.writer.until_committed(ticket).await.map_err(not_persisted)?,
+        match write_ticket {
+            Some(write_ticket) => {
+                coordinator.row_writer.wait_committed(write_ticket).await.map_err(not_persisted)?
+            }
             // Even without a write, wait for earlier writes and confirm leadership, because the response may reflect
             // uncommitted or stale state.
             None => {
                 coordinator
-                    .writer
-                    .until_committed(coordinator.writer.last_ticket())
+                    .row_writer
+                    .wait_committed(coordinator.row_writer.last_ticket())
                     .await
                     .map_err(not_persisted)?;
                 coordinator.confirm_leadership().await.map_err(not_persisted)?;
@@ -95,15 +97,15 @@ impl GroupManager {
         &self,
         coordinator: &'a Coordinator,
     ) -> Result<&'a Mutex<Transactions>, ApiError> {
-        let load = || async {
+        let load_from_log = || async {
             wait_applied(&coordinator.leader).await?;
             let (mut transactions, now) = (Transactions::default(), self.now());
-            for row in self.scan_prefix(KEY_PREFIX.to_vec(), coordinator.leader.id).await? {
+            for row in self.scan_prefix(TRANSACTION_KEY_PREFIX.to_vec(), coordinator.leader.id).await? {
                 transactions.restore(&row, now);
             }
             Ok(Mutex::new(transactions))
         };
-        coordinator.transactions.get_or_try_init(load).await
+        coordinator.transactions.get_or_try_init(load_from_log).await
     }
 
     /// Applies a change, writes it to the log, and starts completing the transactions that it decided. The ticket is
@@ -117,14 +119,14 @@ impl GroupManager {
         let mut transactions = transactions.lock();
         let result = change(&mut transactions, self.now());
         let rows = transactions.take_rows();
-        let ticket = (!rows.is_empty()).then(|| coordinator.writer.enqueue(rows));
+        let write_ticket = (!rows.is_empty()).then(|| coordinator.row_writer.enqueue(rows));
         for fenced in transactions.take_fenced() {
             self.transaction_log().log_fenced(&fenced);
         }
         for (key, decided) in transactions.take_decided() {
-            let manager = self.as_node();
+            let manager = self.with_node_identity();
             tokio::spawn(manager.complete_transaction(coordinator.clone(), key, decided));
         }
-        (result, ticket)
+        (result, write_ticket)
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_coordination::transactions::KEY_PREFIX;
+use meridian_coordination::transactions::TRANSACTION_KEY_PREFIX;
 use meridian_shard::ShardHandle;
 use meridian_types::{LeaderEpoch, ShardId};
 use meridian_wire::{ApiError, v1};
@@ -15,7 +15,7 @@ use super::super::errors::not_leader;
 use super::super::lookup::wait_applied;
 use crate::manager::GroupManager;
 use meridian_reads::local_replicas::run_blocking;
-use meridian_reads::state_rows::RowQuery;
+use meridian_reads::state_rows::StateRowQuery;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A transaction that has been open in a lane for this long is reported, and then again at this interval.
@@ -64,8 +64,17 @@ impl GroupManager {
     /// Loads the transactions in a shard's log into memory, if there are any.
     async fn resume_transactions(&self, leader: &ShardHandle) -> Result<(), ApiError> {
         wait_applied(leader).await?;
-        let probe = RowQuery { key_prefix: KEY_PREFIX.to_vec(), after_key: None, max_rows_per_shard: 1 };
-        if self.reads().read_local_rows(vec![leader.id], probe).await?.iter().all(|(_, rows)| rows.is_empty())
+        let first_row_query = StateRowQuery {
+            key_prefix: TRANSACTION_KEY_PREFIX.to_vec(),
+            after_key: None,
+            max_rows_per_shard: 1,
+        };
+        if self
+            .reads()
+            .read_local_rows(vec![leader.id], first_row_query)
+            .await?
+            .iter()
+            .all(|(_, rows)| rows.is_empty())
         {
             return Ok(());
         }

@@ -53,13 +53,13 @@ pub(super) struct SharedGroupState {
     /// Increases whenever the stored form of a group may have changed.
     pub revision: AtomicU64,
     /// Cancelled when the groups in memory are no longer authoritative.
-    pub unloaded: CancellationToken,
+    pub unload_token: CancellationToken,
 }
 
 impl SharedGroupState {
     /// Runs a task until the groups are unloaded.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let unloaded = self.unloaded.clone();
+        let unloaded = self.unload_token.clone();
         tokio::spawn(async move { unloaded.run_until_cancelled(task).await });
     }
 
@@ -132,7 +132,7 @@ impl Members {
         }
     }
 
-    fn bytes(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         match self {
             Self::Classic(classic) => classic.memory_bytes(),
             Self::Modern(modern) => modern.memory_bytes(),
@@ -140,14 +140,14 @@ impl Members {
     }
 }
 
-struct State<C> {
+struct GroupState<C> {
     members: Members,
     /// Each member's credentials and subscriptions, keyed by member id.
     member_contexts: BTreeMap<Arc<str>, MemberContext<C>>,
     /// The client that is waiting to become the first member, and the time of its last attempt.
     pending_join: Option<(Instant, MemberContext<C>)>,
-    /// When a joining client last reserved each claim (a principal, stream or protocol). This keeps the group for it
-    /// until it becomes a member.
+    /// The time at which a joining client last reserved each claim (a principal, stream or protocol). A reservation
+    /// keeps the group available until the client becomes a member.
     reserved_claims: BTreeMap<Claim, Instant>,
     /// Proxy members that have joined, or are joining, a native group.
     proxies: BTreeMap<StreamId, Arc<ProxyMember>>,
@@ -155,7 +155,7 @@ struct State<C> {
     charged_bytes: usize,
 }
 
-impl<C> State<C> {
+impl<C> GroupState<C> {
     /// Returns the members, and any joining client, whose credentials may be used for backend calls.
     fn active_contexts(&self) -> impl Iterator<Item = &MemberContext<C>> {
         let pending_join =
@@ -170,7 +170,7 @@ impl<C> State<C> {
         self.reserved_claims.retain(|_, recorded_at| recorded_at.elapsed() < PENDING_JOIN_TTL);
     }
 
-    /// Forces all members to rejoin, which selects their group again.
+    /// Removes all members. Each must rejoin, and is then matched to a group again.
     fn dissolve(&mut self) {
         self.members.disband(ResponseError::UnknownMemberId);
         self.member_contexts.clear();
@@ -186,7 +186,7 @@ impl<C> State<C> {
 /// A Kafka consumer group that this node coordinates.
 pub(crate) struct Group<C: Caller> {
     pub name: GroupName,
-    state: Mutex<State<C>>,
+    state: Mutex<GroupState<C>>,
     /// Notified when the next deadline may have moved earlier.
     pub(super) deadline_changed: Arc<Notify>,
     shared: Arc<SharedGroupState>,
@@ -213,7 +213,7 @@ impl<C: Caller> Group<C> {
     pub(super) fn new(name: GroupName, shared: Arc<SharedGroupState>) -> Self {
         let members = Members::Classic(ClassicGroup::new(first_generation()));
         let (member_contexts, reserved_claims, proxies) = Default::default();
-        let state = State {
+        let state = GroupState {
             members,
             member_contexts,
             pending_join: None,
@@ -250,19 +250,19 @@ impl<C: Caller> Group<C> {
         let clients = stored.clients.into_iter();
         state.member_contexts =
             clients.map(|(id, client)| (id.into(), MemberContext::from_stored(client))).collect();
-        self.reconcile(&mut state);
+        self.reconcile_proxies(&mut state);
         self.deadline_changed.notify_one();
     }
 
     /// Whether this copy of the group is outdated, so that clients must look up the coordinator again.
     pub fn is_unloaded(&self) -> bool {
-        self.shared.unloaded.is_cancelled()
+        self.shared.unload_token.is_cancelled()
     }
 
     /// Adds a classic-protocol member and waits for its generation to start.
     pub async fn join(self: &Arc<Self>, context: MemberContext<C>, join: JoinRequest) -> GroupResponse {
         let id = if join.identity.member.is_empty() { &join.new_member_id } else { &join.identity.member };
-        if let Err(error) = self.admit(&context, id).await {
+        if let Err(error) = self.admit_first_member(&context, id).await {
             return GroupResponse::Rejected(error);
         }
         {
@@ -283,7 +283,7 @@ impl<C: Caller> Group<C> {
             let mut state = self.state.lock();
             let Members::Classic(classic) = &mut state.members else {
                 let is_join = matches!(request, GroupRequest::JoinRequest(_));
-                self.reconcile(&mut state);
+                self.reconcile_proxies(&mut state);
                 return GroupResponse::Rejected(if is_join {
                     ResponseError::InconsistentGroupProtocol
                 } else {
@@ -292,13 +292,13 @@ impl<C: Caller> Group<C> {
             };
             send_responses(classic.step(request, waiter, Instant::now()));
             if !is_heartbeat {
-                self.reconcile(&mut state);
+                self.reconcile_proxies(&mut state);
                 self.deadline_changed.notify_one();
             }
         }
-        let response = self.shared.unloaded.run_until_cancelled(response).await;
+        let response = self.shared.unload_token.run_until_cancelled(response).await;
         if !is_heartbeat {
-            // Mark the group as changed here, because the step that produced the response may not have done so yet.
+            // Mark the group as changed here, because the code that produced the response may not have marked it yet.
             self.shared.mark_changed();
         }
         // The sender is dropped if the listener has shut down.
@@ -316,7 +316,7 @@ impl<C: Caller> Group<C> {
     ) -> Result<HeartbeatResponse, ResponseError> {
         let is_join = heartbeat.epoch == 0;
         if is_join {
-            self.admit(&context, &heartbeat.member).await?;
+            self.admit_first_member(&context, &heartbeat.member).await?;
         }
         let mut state = self.state.lock();
         if is_join && matches!(&state.members, Members::Classic(classic) if classic.is_unused()) {
@@ -327,20 +327,19 @@ impl<C: Caller> Group<C> {
             return Err(error);
         };
         let id = heartbeat.member.clone();
-        let stored = modern.members().get(&id).map(Member::to_stored);
+        let member_before = modern.members().get(&id).map(Member::to_stored);
         let response = modern.handle_heartbeat(heartbeat, Instant::now())?;
-        // Comparing this member is enough, because a heartbeat changes other members only if it also changes its
-        // sender.
-        if stored != modern.members().get(&id).map(Member::to_stored) {
+        // Compare only the member that sent the heartbeat: other members change only if the sender changes too.
+        if member_before != modern.members().get(&id).map(Member::to_stored) {
             self.shared.mark_changed();
         }
-        let has_same_claims = |previous_value: &MemberContext<C>| {
-            previous_value.caller.is_some() && previous_value.claims == context.claims
+        let has_same_claims = |previous_context: &MemberContext<C>| {
+            previous_context.caller.is_some() && previous_context.claims == context.claims
         };
         let is_same_subscription = state.member_contexts.get(&id).is_some_and(has_same_claims);
         state.member_contexts.insert(id, context);
         if !is_same_subscription {
-            self.reconcile(&mut state);
+            self.reconcile_proxies(&mut state);
         }
         Ok(response)
     }
@@ -353,7 +352,7 @@ impl<C: Caller> Group<C> {
         let mut state = self.state.lock();
         let Members::Modern(modern) = &mut state.members else { return Err(ResponseError::UnknownMemberId) };
         modern.leave(&identity.member, identity.instance.as_ref(), is_temporary)?;
-        self.reconcile(&mut state);
+        self.reconcile_proxies(&mut state);
         Ok(())
     }
 
@@ -382,13 +381,14 @@ impl<C: Caller> Group<C> {
 
     /// Returns whether the group has this member. If the member was restored and `caller` has its principal, the group
     /// uses `caller` from now on to run the proxy members for its streams.
-    pub(super) fn attach(self: &Arc<Self>, member: &str, caller: &C) -> bool {
+    pub(super) fn attach_caller(self: &Arc<Self>, member: &str, caller: &C) -> bool {
         let mut state = self.state.lock();
         let Some(context) = state.member_contexts.get_mut(member) else { return false };
-        if context.caller.is_none() && context.claims.contains(&Claim::Principal(caller.view_key().principal))
+        if context.caller.is_none()
+            && context.claims.contains(&Claim::Principal(caller.visibility_key().principal))
         {
             context.caller = Some(caller.clone());
-            self.reconcile(&mut state);
+            self.reconcile_proxies(&mut state);
         }
         true
     }
@@ -408,7 +408,7 @@ impl<C: Caller> Group<C> {
         state.reserved_claims.is_empty() && state.member_contexts.is_empty()
     }
 
-    /// Holds the group for a client that is about to join.
+    /// Reserves the group for a client that is about to join.
     pub(super) fn reserve(&self, claims: &Claims) {
         let now = Instant::now();
         self.state.lock().reserved_claims.extend(claims.iter().map(|claim| (claim.clone(), now)));
@@ -418,7 +418,7 @@ impl<C: Caller> Group<C> {
     pub(super) fn dissolve(self: &Arc<Self>) {
         let mut state = self.state.lock();
         state.dissolve();
-        self.reconcile(&mut state);
+        self.reconcile_proxies(&mut state);
     }
 
     /// Whether any member reads the stream.
@@ -465,7 +465,7 @@ impl<C: Caller> Group<C> {
                 modern.next_deadline()
             }
         };
-        self.reconcile(&mut state);
+        self.reconcile_proxies(&mut state);
         next_deadline.map(|next_deadline| next_deadline.min(now + EXPIRY_CHECK_INTERVAL))
     }
 
@@ -481,7 +481,11 @@ impl<C: Caller> Group<C> {
 
     /// Checks that the group may run here before its first member joins. The native group may be active in another
     /// region.
-    async fn admit(self: &Arc<Self>, context: &MemberContext<C>, id: &Arc<str>) -> Result<(), ResponseError> {
+    async fn admit_first_member(
+        self: &Arc<Self>,
+        context: &MemberContext<C>,
+        id: &Arc<str>,
+    ) -> Result<(), ResponseError> {
         let proxy = {
             let mut state = self.state.lock();
             if self.shared.used_bytes.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES
@@ -489,8 +493,8 @@ impl<C: Caller> Group<C> {
             {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
-            // Every region checks the group's first stream, because otherwise each region could acquire some streams
-            // and wait for the rest.
+            // All regions compete for the group's first stream only. Otherwise each region could acquire some streams
+            // and deadlock waiting for the others.
             let Some((&stream, name)) = context.streams.first_key_value() else { return Ok(()) };
             if !state.members.is_empty() {
                 return Ok(());
@@ -517,7 +521,7 @@ impl<C: Caller> Group<C> {
 
     fn ensure_proxy(
         self: &Arc<Self>,
-        state: &mut State<C>,
+        state: &mut GroupState<C>,
         stream: StreamId,
         name: &StreamName,
     ) -> Arc<ProxyMember> {
@@ -531,7 +535,7 @@ impl<C: Caller> Group<C> {
     }
 
     /// Keeps exactly one proxy member per subscribed stream, and updates the memory accounting.
-    fn reconcile(self: &Arc<Self>, state: &mut State<C>) {
+    fn reconcile_proxies(self: &Arc<Self>, state: &mut GroupState<C>) {
         let members = &state.members;
         state.member_contexts.retain(|id, _| members.contains(id));
         // Split the group if the only member that linked two unrelated sets of clients has left. This matters only in
@@ -545,8 +549,10 @@ impl<C: Caller> Group<C> {
             state.pending_join = None;
         }
         let attached_context = state.member_contexts.values().filter(|context| context.caller.is_some());
-        let subscribed: BTreeMap<_, _> = attached_context.flat_map(|context| &context.streams).collect();
-        let new_streams = subscribed.into_iter().filter(|(stream, _)| !state.proxies.contains_key(stream));
+        let subscribed_streams: BTreeMap<_, _> =
+            attached_context.flat_map(|context| &context.streams).collect();
+        let new_streams =
+            subscribed_streams.into_iter().filter(|(stream, _)| !state.proxies.contains_key(stream));
         let new_streams: Vec<(StreamId, StreamName)> =
             new_streams.map(|(stream, name)| (*stream, name.clone())).collect();
         for (stream, name) in new_streams {
@@ -555,10 +561,10 @@ impl<C: Caller> Group<C> {
         for proxy in state.proxies.values().filter(|proxy| !state.is_subscribed(proxy.stream)) {
             proxy.wakeup.notify_one();
         }
-        let previous_value =
-            std::mem::replace(&mut state.charged_bytes, MEMBER_OVERHEAD_BYTES + state.members.bytes());
+        let previous_bytes =
+            std::mem::replace(&mut state.charged_bytes, MEMBER_OVERHEAD_BYTES + state.members.memory_bytes());
         // The wrapping addition subtracts if usage has shrunk.
-        self.shared.used_bytes.fetch_add(state.charged_bytes.wrapping_sub(previous_value), Ordering::Relaxed);
+        self.shared.used_bytes.fetch_add(state.charged_bytes.wrapping_sub(previous_bytes), Ordering::Relaxed);
         self.shared.mark_changed();
     }
 
@@ -588,8 +594,9 @@ impl<C: Caller> Group<C> {
         true
     }
 
-    /// Removes the local members because the group is active in another region. One is kept as a pending join.
-    fn stand_by(self: &Arc<Self>, proxy: &ProxyMember) {
+    /// Removes the local members because the group is active in another region. One member's credentials are kept as
+    /// the pending join.
+    fn enter_standby(self: &Arc<Self>, proxy: &ProxyMember) {
         let mut state = self.state.lock();
         let deciding_stream =
             state.member_contexts.values().filter_map(|context| context.streams.keys().next()).min();
@@ -598,7 +605,7 @@ impl<C: Caller> Group<C> {
                 state.member_contexts.values().find(|context| context.caller.is_some()).cloned();
             state.pending_join = attached_context.map(|context| (Instant::now(), context));
             state.members.disband(ResponseError::UnknownMemberId);
-            self.reconcile(&mut state);
+            self.reconcile_proxies(&mut state);
         }
     }
 }
@@ -633,17 +640,17 @@ async fn run_proxy<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
         match result {
             Ok(()) => {
                 if proxy.status() == ProxyStatus::Standby {
-                    live_group.stand_by(&proxy);
+                    live_group.enter_standby(&proxy);
                 }
                 drop(live_group);
                 tokio::time::sleep(MIN_HEARTBEAT_INTERVAL).await;
             }
             Err(error) if error.reason == Reason::GroupMemberFenced => {
-                // Unload only if the stream is still subscribed. Otherwise another local group with this ID may have
-                // replaced the proxy member.
+                // Unload the group only if it still subscribes to the stream. If it does not, the fencing may have
+                // come from another local group with the same ID.
                 if live_group.state.lock().is_subscribed(proxy.stream) {
                     tracing::debug!(group = %live_group.name.name, "another node now coordinates this Kafka consumer group");
-                    return live_group.shared.unloaded.cancel();
+                    return live_group.shared.unload_token.cancel();
                 }
             }
             Err(error) => {

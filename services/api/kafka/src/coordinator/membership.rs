@@ -28,7 +28,8 @@ pub(crate) struct Membership<C: Caller> {
     shared: Arc<SharedGroupState>,
     /// The groups, oldest first. There are several if unrelated clients use the same group ID: see [`Claims`].
     groups: Mutex<Vec<Arc<Group<C>>>>,
-    /// The version of the stored row, once it is loaded. Locked during a write, so that concurrent changes share the next write.
+    /// The version of the membership in the shard log, once loaded. It is locked during a write, so that concurrent
+    /// changes are batched into the next write.
     stored_version: OnceCell<tokio::sync::Mutex<u64>>,
     /// The highest revision of the groups' shared state that has been saved to the log.
     saved_revision: AtomicU64,
@@ -53,12 +54,12 @@ impl<C: Caller> Membership<C> {
         *self.last_caller.lock() = caller.clone();
         let load = || async {
             let request = v1::KafkaMembershipRequest::default();
-            let stored = caller.membership(self.name.name.as_str(), request).await;
-            let stored = stored.map_err(|error| error_codes::group_error(&error))?;
-            for group in stored.groups {
-                self.add(&mut self.groups.lock()).restore(group);
+            let stored_membership = caller.membership(self.name.name.as_str(), request).await;
+            let stored_membership = stored_membership.map_err(|error| error_codes::group_error(&error))?;
+            for group in stored_membership.groups {
+                self.add_group(&mut self.groups.lock()).restore(group);
             }
-            Ok::<_, ResponseError>(tokio::sync::Mutex::new(stored.version))
+            Ok::<_, ResponseError>(tokio::sync::Mutex::new(stored_membership.version))
         };
         self.stored_version.get_or_try_init(load).await.map(drop)
     }
@@ -86,7 +87,7 @@ impl<C: Caller> Membership<C> {
     async fn write(&self, caller: &C, expected_version: u64) -> Result<u64, ResponseError> {
         let revision = self.shared.revision.load(Ordering::SeqCst);
         let groups = self.groups.lock().iter().filter_map(|group| group.to_stored()).collect();
-        // A membership that is too large to store deletes the stored row, which would otherwise be outdated.
+        // If the membership is too large to store, delete the stored one so that it does not go stale.
         let membership = build_membership(groups).unwrap_or_else(|| {
             if expected_version != 0 {
                 tracing::warn!(group = %self.name.name, limit_bytes = MAX_ROW_BYTES, "a Kafka consumer group is too large to store: its members will rejoin after a coordinator failover");
@@ -99,7 +100,7 @@ impl<C: Caller> Membership<C> {
             match caller.membership(self.name.name.as_str(), request).await {
                 Ok(_) => {}
                 Err(error) if error.reason == Reason::VersionConflict => {
-                    self.shared.unloaded.cancel();
+                    self.shared.unload_token.cancel();
                     return Err(ResponseError::NotCoordinator);
                 }
                 Err(error) => return Err(error_codes::group_error(&error)),
@@ -113,14 +114,14 @@ impl<C: Caller> Membership<C> {
     pub(super) async fn maintain(&self) {
         let caller = self.last_caller.lock().clone();
         if self.name.has_moved(&caller) {
-            self.shared.unloaded.cancel();
+            self.shared.unload_token.cancel();
         } else if let Err(error) = self.save(&caller).await {
             tracing::debug!(group = %self.name.name, %error, "failed to store the members of a Kafka consumer group");
         }
     }
 
     pub(super) fn is_unloaded(&self) -> bool {
-        self.shared.unloaded.is_cancelled()
+        self.shared.unload_token.is_cancelled()
     }
 
     /// The groups in memory, including those without members.
@@ -128,11 +129,12 @@ impl<C: Caller> Membership<C> {
         if self.is_unloaded() { Vec::new() } else { self.groups.lock().clone() }
     }
 
-    /// The group for a client with these claims. If they connect several groups, the members of the newer ones rejoin into the oldest.
+    /// Returns the group for a client with these claims (principal, streams and protocol). If several groups match,
+    /// returns the oldest and makes the members of the others rejoin.
     ///
     /// # Errors
     /// GROUP_MAX_SIZE_REACHED if the node has no memory for another group.
-    pub fn open(self: &Arc<Self>, claims: &Claims) -> Result<Arc<Group<C>>, ResponseError> {
+    pub fn find_or_create_group(self: &Arc<Self>, claims: &Claims) -> Result<Arc<Group<C>>, ResponseError> {
         let mut groups = self.groups.lock();
         let related_groups: Vec<_> =
             groups.iter().filter(|group| group.has_any_claim(claims)).cloned().collect();
@@ -144,14 +146,14 @@ impl<C: Caller> Membership<C> {
             None if self.shared.used_bytes.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES => {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
-            None => self.add(&mut groups),
+            None => self.add_group(&mut groups),
         };
         group.reserve(claims);
         Ok(group)
     }
 
     /// Adds an empty group and starts its timers.
-    fn add(self: &Arc<Self>, groups: &mut Vec<Arc<Group<C>>>) -> Arc<Group<C>> {
+    fn add_group(self: &Arc<Self>, groups: &mut Vec<Arc<Group<C>>>) -> Arc<Group<C>> {
         let group = Arc::new(Group::new(self.name.clone(), self.shared.clone()));
         groups.push(group.clone());
         self.shared.spawn(run_timers(Arc::downgrade(self), Arc::downgrade(&group)));

@@ -67,11 +67,11 @@ impl GroupName {
 
 /// All groups that this node coordinates.
 pub(crate) struct GroupRegistry<C: Caller> {
-    by_name: Mutex<HashMap<GroupName, Arc<Membership<C>>>>,
+    memberships_by_name: Mutex<HashMap<GroupName, Arc<Membership<C>>>>,
     /// Total memory of all groups, as estimated by each group.
     used_bytes: Arc<AtomicUsize>,
     /// The topics that match members' subscription patterns.
-    pub patterns: PatternCache,
+    pub pattern_cache: PatternCache,
     pub share_groups: Arc<ShareGroups<C>>,
 }
 
@@ -80,7 +80,12 @@ impl<C: Caller> Default for GroupRegistry<C> {
         let used_bytes = Arc::<AtomicUsize>::default();
         let share_groups =
             Arc::new(ShareGroups::new(MemoryBudget::new(used_bytes.clone(), MAX_SHARE_GROUPS_BYTES)));
-        Self { by_name: Mutex::default(), used_bytes, patterns: PatternCache::default(), share_groups }
+        Self {
+            memberships_by_name: Mutex::default(),
+            used_bytes,
+            pattern_cache: PatternCache::default(),
+            share_groups,
+        }
     }
 }
 
@@ -96,7 +101,7 @@ impl<C: Caller> GroupRegistry<C> {
         name: &GroupName,
     ) -> Result<Arc<Membership<C>>, ResponseError> {
         let membership = {
-            let mut by_name = self.by_name.lock();
+            let mut by_name = self.memberships_by_name.lock();
             let loaded = by_name.get(name).filter(|existing| !existing.is_unloaded()).cloned();
             loaded.unwrap_or_else(|| {
                 let new_membership =
@@ -112,7 +117,7 @@ impl<C: Caller> GroupRegistry<C> {
 
     /// Returns the recently used groups with this name.
     pub fn groups_named(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
-        self.by_name.lock().get(name).map(|membership| membership.groups()).unwrap_or_default()
+        self.memberships_by_name.lock().get(name).map(|membership| membership.groups()).unwrap_or_default()
     }
 
     /// Returns the groups with this name that have members.
@@ -120,26 +125,27 @@ impl<C: Caller> GroupRegistry<C> {
         self.groups_named(name).into_iter().filter(|group| !group.with_members(Members::is_empty)).collect()
     }
 
-    /// The group that has this member, or else the group of the caller's principal. Attaches the caller to a restored member.
-    pub fn find(&self, name: &GroupName, caller: &C, member: &str) -> Option<Arc<Group<C>>> {
+    /// Returns the group that contains `member`, or else the group of the caller's principal. A member that was
+    /// restored from the log gets the caller's credentials.
+    pub fn find_for_member(&self, name: &GroupName, caller: &C, member: &str) -> Option<Arc<Group<C>>> {
         let groups = self.groups_named(name);
-        let by_principal = || {
-            let claims = Claims::from([Claim::Principal(caller.view_key().principal)]);
+        let find_by_principal = || {
+            let claims = Claims::from([Claim::Principal(caller.visibility_key().principal)]);
             groups.iter().find(|group| group.has_any_claim(&claims))
         };
-        groups.iter().find(|group| group.attach(member, caller)).or_else(by_principal).cloned()
+        groups.iter().find(|group| group.attach_caller(member, caller)).or_else(find_by_principal).cloned()
     }
 
     /// Returns all of a tenant's groups on this node.
-    pub fn in_tenant(&self, tenant: &TenantName) -> Vec<Arc<Group<C>>> {
-        let by_name = self.by_name.lock();
+    pub fn tenant_groups(&self, tenant: &TenantName) -> Vec<Arc<Group<C>>> {
+        let by_name = self.memberships_by_name.lock();
         let tenant_memberships = by_name.iter().filter(|(name, _)| name.tenant == *tenant);
         tenant_memberships.flat_map(|(_, membership)| membership.groups()).collect()
     }
 
     /// Drops a group ID from memory if it has no groups and no request uses it.
     fn remove_unused(&self, name: &GroupName) {
-        let mut by_name = self.by_name.lock();
+        let mut by_name = self.memberships_by_name.lock();
         if by_name
             .get(name)
             .is_some_and(|existing| Arc::strong_count(existing) == 1 && existing.groups().is_empty())
@@ -149,7 +155,7 @@ impl<C: Caller> GroupRegistry<C> {
     }
 }
 
-/// Calls [`Membership::maintain`] periodically, until the ID is dropped from memory.
+/// Calls [`Membership::maintain`] periodically, until the membership is dropped from memory.
 async fn maintain<C: Caller>(
     groups: Weak<GroupRegistry<C>>,
     name: GroupName,

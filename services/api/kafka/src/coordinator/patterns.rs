@@ -12,7 +12,7 @@ use meridian_coordination::kafka::modern::PatternMatch;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::backend::{Caller, StreamNames, ViewKey};
+use crate::backend::{Caller, StreamNames, StreamVisibilityKey};
 use crate::topic::names;
 use crate::topic::pattern::{Pattern, PatternError};
 
@@ -20,7 +20,7 @@ use crate::topic::pattern::{Pattern, PatternError};
 const MAX_MATCHED_TOPICS: usize = 10_000;
 /// A cached result is used for this long even if the metadata has changed.
 const MAX_CACHE_STALENESS: Duration = Duration::from_secs(2);
-/// Entries are evicted after this long. By then the members hold their own copy.
+/// Cache entries are evicted after this long. By then each group member has its own copy of the matched topics.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 const MAX_CACHE_BYTES: usize = 16 << 20;
 
@@ -38,7 +38,7 @@ pub(crate) struct PatternCache {
 struct CacheEntry {
     pattern_match: PatternMatch,
     cached_at: Instant,
-    bytes: usize,
+    size_bytes: usize,
 }
 
 impl PatternCache {
@@ -53,59 +53,60 @@ impl PatternCache {
         pattern: Arc<str>,
         previous: Option<PatternMatch>,
     ) -> Result<PatternMatch, PatternError> {
-        let ViewKey { principal, revision } = caller.view_key();
-        let key = (principal, pattern);
-        let previous = previous.filter(|previous| previous.pattern == key.1);
-        let guard = match (self.lookup(&key, revision), previous) {
+        let StreamVisibilityKey { principal, revision } = caller.visibility_key();
+        let cache_key = (principal, pattern);
+        let previous = previous.filter(|previous| previous.pattern == cache_key.1);
+        let scan_guard = match (self.lookup(&cache_key, revision), previous) {
             (_, Some(previous)) if previous.revision == revision => return Ok(previous),
             (Some(cached), Some(previous)) if previous.revision == cached.revision => return Ok(previous),
             (Some(cached), _) => return Ok(cached),
             (None, Some(previous)) => match self.scan_lock.clone().try_lock_owned() {
-                Ok(guard) => guard,
+                Ok(scan_guard) => scan_guard,
                 Err(_) => return Ok(previous),
             },
             (None, None) => self.scan_lock.clone().lock_owned().await,
         };
         // The previous holder of the lock may have resolved the same pattern.
-        if let Some(cached) = self.lookup(&key, revision) {
+        if let Some(cached) = self.lookup(&cache_key, revision) {
             return Ok(cached);
         }
-        let (scan_caller, pattern) = (caller.clone(), key.1.clone());
+        let (scan_caller, pattern) = (caller.clone(), cache_key.1.clone());
         // The guard moves into the task, which keeps running if the client disconnects.
-        let scan = move || {
+        let scan_topics = move || {
             (
                 Pattern::new(&pattern)
                     .and_then(|pattern| matching_topics(&pattern, &scan_caller.stream_names())),
-                guard,
+                scan_guard,
             )
         };
-        let (names, _guard) = tokio::task::spawn_blocking(scan).await.map_err(|_| PatternError::TooLarge)?;
-        let matched = PatternMatch { pattern: key.1.clone(), revision, topic_names: names? };
+        let (names, _guard) =
+            tokio::task::spawn_blocking(scan_topics).await.map_err(|_| PatternError::TooLarge)?;
+        let matched = PatternMatch { pattern: cache_key.1.clone(), revision, topic_names: names? };
         // A caller whose API key has just expired sees no topics, so do not cache its result for other callers with
         // the same principal.
         if caller.check_credentials().is_ok() {
-            self.insert(key, matched.clone());
+            self.insert(cache_key, matched.clone());
         }
         Ok(matched)
     }
 
-    fn lookup(&self, key: &CacheKey, revision: u64) -> Option<PatternMatch> {
+    fn lookup(&self, cache_key: &CacheKey, revision: u64) -> Option<PatternMatch> {
         let is_fresh = |entry: &&CacheEntry| {
             entry.pattern_match.revision == revision || entry.cached_at.elapsed() < MAX_CACHE_STALENESS
         };
-        self.entries.lock().get(key).filter(is_fresh).map(|entry| entry.pattern_match.clone())
+        self.entries.lock().get(cache_key).filter(is_fresh).map(|entry| entry.pattern_match.clone())
     }
 
-    fn insert(&self, key: CacheKey, pattern_match: PatternMatch) {
+    fn insert(&self, cache_key: CacheKey, pattern_match: PatternMatch) {
         /// Charged per entry in addition to its names, which also bounds the number of entries.
         const ENTRY_OVERHEAD_BYTES: usize = 4 << 10;
-        let bytes = ENTRY_OVERHEAD_BYTES + pattern_match.memory_bytes();
+        let size_bytes = ENTRY_OVERHEAD_BYTES + pattern_match.memory_bytes();
         let mut entries = self.entries.lock();
         entries.retain(|_, entry| entry.cached_at.elapsed() < CACHE_TTL);
-        if bytes + entries.values().map(|entry| entry.bytes).sum::<usize>() > MAX_CACHE_BYTES {
+        if size_bytes + entries.values().map(|entry| entry.size_bytes).sum::<usize>() > MAX_CACHE_BYTES {
             entries.clear();
         }
-        entries.insert(key, CacheEntry { pattern_match, cached_at: Instant::now(), bytes });
+        entries.insert(cache_key, CacheEntry { pattern_match, cached_at: Instant::now(), size_bytes });
     }
 }
 
@@ -148,9 +149,9 @@ mod tests {
         );
 
         backend.create_stream("offers", 1);
-        let guard = patterns.scan_lock.lock().await;
+        let scan_guard = patterns.scan_lock.lock().await;
         assert_eq!(find(Some(&first_match)).await.unwrap(), first_match, "a member does not wait for news");
-        drop(guard);
+        drop(scan_guard);
         let second_match = find(Some(&first_match)).await.unwrap();
         assert_eq!(names(&second_match), ["eu.offers", "eu.orders", "offers", "orders"]);
 
@@ -165,8 +166,9 @@ mod tests {
         let streams = (0..100_000).map(|number| StreamName::new(format!("shop-{number}")).unwrap());
         let visible_names =
             StreamNames { streams: streams.collect(), other_regions: vec![RegionName::new("eu").unwrap()] };
-        let match_count = |text| {
-            matching_topics(&Pattern::new(text).unwrap(), &visible_names).map(|match_count| match_count.len())
+        let match_count = |pattern_text| {
+            matching_topics(&Pattern::new(pattern_text).unwrap(), &visible_names)
+                .map(|match_count| match_count.len())
         };
         assert_eq!(match_count(r".*-9999\d"), Ok(20));
         assert_eq!(match_count(".*"), Err(PatternError::TooMany(MAX_MATCHED_TOPICS)));

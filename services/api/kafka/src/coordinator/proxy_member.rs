@@ -128,13 +128,15 @@ impl ProxyMember {
              partitions until all Kafka clients have left the group");
         }
         // Keep even the partitions that native members want, because the Kafka members read all partitions.
-        let epochs: BTreeMap<u32, u64> =
+        let partition_epochs: BTreeMap<u32, u64> =
             assigned.iter().map(|assigned| (assigned.partition, assigned.epoch)).collect();
         session.generation = response.generation;
-        session.held_partitions =
-            epochs.iter().map(|(&partition, &epoch)| v1::HeldPartition { partition, epoch }).collect();
+        session.held_partitions = partition_epochs
+            .iter()
+            .map(|(&partition, &epoch)| v1::HeldPartition { partition, epoch })
+            .collect();
         let status = if response.active_region.is_empty() {
-            ProxyStatus::Joined { epochs, partitions: response.stream_partitions }
+            ProxyStatus::Joined { epochs: partition_epochs, partitions: response.stream_partitions }
         } else {
             ProxyStatus::Standby
         };
@@ -169,7 +171,9 @@ impl ProxyStatus {
     pub fn allows_commit(&self, partitions: &BTreeSet<u32>) -> bool {
         match self {
             Self::Released => true,
-            Self::Joined { epochs, .. } => partitions.iter().all(|partition| epochs.contains_key(partition)),
+            Self::Joined { epochs: partition_epochs, .. } => {
+                partitions.iter().all(|partition| partition_epochs.contains_key(partition))
+            }
             Self::Pending | Self::Standby | Self::Rejected(_) => false,
         }
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use kafka_protocol::messages::ProducerId;
 use kafka_protocol::messages::fetch_response::AbortedTransaction;
-use meridian_batch::{BatchView, Marker};
+use meridian_batch::{BatchView, TransactionMarker};
 
 /// The aborted transactions of one partition in a response.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ impl AbortedTransactions {
     /// previous transaction's abort marker is missing.
     pub fn admit(&mut self, batch: &BatchView<'_>, is_aborted: bool) -> bool {
         let producer = batch.producer_id().0;
-        match Marker::from_batch(batch) {
+        match TransactionMarker::from_batch(batch) {
             Some(marker) if marker.is_committed => {}
             Some(_) => drop(self.skipped_producers.remove(&producer)),
             None if is_aborted => {
@@ -53,7 +53,7 @@ mod tests {
             (AbortedTransactions::default(), meridian_types::ProducerId(7), ProducerEpoch(0));
         let admit = |(offset, kind): &(u64, char)| {
             let batch = if kind.is_uppercase() {
-                let marker = Marker {
+                let marker = TransactionMarker {
                     producer,
                     epoch,
                     is_committed: *kind == 'C',

@@ -26,7 +26,7 @@ pub(crate) struct FetchCollector {
     /// For each read in progress: the index into `partitions`, and whether the read requests batches or only offsets.
     in_flight_reads: Vec<(usize, bool)>,
     budget: ByteBudget,
-    permits: MemoryPermits,
+    memory_permits: MemoryPermits,
     /// Lanes whose requested offset is missing, each with its next available offset.
     gaps: Vec<(Lane, Offset)>,
 }
@@ -48,11 +48,11 @@ pub(crate) struct PartitionRead {
     /// Aborted transactions to list in the response. `None` unless the client uses `read_committed`.
     aborted_transactions: Option<AbortedTransactions>,
     /// Stalled or skipped transactions that the reads reported.
-    transactions: Vec<(State, Offset)>,
+    stalled_transactions: Vec<(State, Offset)>,
     /// Whether the response has no space for more batches of this partition.
     is_full: bool,
     /// Whether the last read returned no batches although the partition has more data.
-    is_stuck: bool,
+    has_unreadable_data: bool,
     /// Whether the requested offset has been checked against the end of the partition.
     is_offset_checked: bool,
 }
@@ -60,7 +60,7 @@ pub(crate) struct PartitionRead {
 /// A requested offset beyond the partition's end as known on this node.
 #[derive(Debug)]
 pub(crate) struct OffsetPastEnd {
-    index: usize,
+    partition_index: usize,
     pub topic: Topic,
     pub lane: Lane,
     pub fetch_offset: Offset,
@@ -92,7 +92,7 @@ impl ByteBudget {
 impl PartitionRead {
     /// Starts reading up to `bytes` of a lane at the client's fetch offset.
     pub fn new(topic: Topic, lane: Lane, fetch_offset: Offset, bytes: usize) -> Self {
-        let (is_full, is_stuck, is_offset_checked) = (false, false, false);
+        let (is_full, has_unreadable_data, is_offset_checked) = (false, false, false);
         let (batches, budget) = (Vec::new(), ByteBudget::new(bytes));
         let (next_offset, log_start_offset, high_watermark, last_stable_offset) =
             (fetch_offset, fetch_offset, fetch_offset, fetch_offset);
@@ -107,9 +107,9 @@ impl PartitionRead {
             high_watermark,
             last_stable_offset,
             aborted_transactions: None,
-            transactions: Vec::new(),
+            stalled_transactions: Vec::new(),
             is_full,
-            is_stuck,
+            has_unreadable_data,
             is_offset_checked,
         }
     }
@@ -122,14 +122,14 @@ impl PartitionRead {
     fn read_request(&self, max_bytes: usize) -> ReadRequest {
         ReadRequest {
             lane: self.lane,
-            from: self.next_offset,
+            from_offset: self.next_offset,
             max_bytes,
             read_committed: self.aborted_transactions.is_some(),
         }
     }
 
     fn has_more(&self) -> bool {
-        !self.is_full && !self.is_stuck && self.readable_end() > self.next_offset
+        !self.is_full && !self.has_unreadable_data && self.readable_end() > self.next_offset
     }
 
     /// Adds the batches that fit and returns their memory permit, or `None` if none were added.
@@ -141,34 +141,36 @@ impl PartitionRead {
     ) -> Result<Option<Box<dyn Any + Send + Sync>>, ResponseError> {
         let ReadResult {
             batches,
-            start,
-            end,
+            start_offset,
+            end_offset,
             stable_offset,
             aborted_offsets,
             stalled_transactions,
             memory_guard,
         } = result;
-        if self.next_offset < start {
+        if self.next_offset < start_offset {
             return Err(ResponseError::OffsetOutOfRange);
         }
-        (self.log_start_offset, self.high_watermark, self.last_stable_offset) = (start, end, stable_offset);
+        (self.log_start_offset, self.high_watermark, self.last_stable_offset) =
+            (start_offset, end_offset, stable_offset);
         // Report a stalled transaction only if the latest read found it and this partition has no batches to return.
-        self.transactions.retain(|(state, _)| *state == State::Skipped);
+        self.stalled_transactions.retain(|(state, _)| *state == State::Skipped);
         let is_reportable =
             |(state, _): &(State, Offset)| *state != State::Stalled || self.batches.is_empty();
         let stalled_transactions: Vec<_> = stalled_transactions.into_iter().filter(is_reportable).collect();
-        self.transactions.extend(stalled_transactions);
-        self.is_stuck = wants_batches && batches.is_empty() && self.readable_end() > self.next_offset;
-        let previous_len = self.batches.len();
+        self.stalled_transactions.extend(stalled_transactions);
+        self.has_unreadable_data =
+            wants_batches && batches.is_empty() && self.readable_end() > self.next_offset;
+        let previous_batch_count = self.batches.len();
         for batch in batches {
-            let view = BatchView::new(&batch).map_err(|_| ResponseError::KafkaStorageError)?;
-            let batch_end_offset = next_offset(&view).ok_or(ResponseError::KafkaStorageError)?;
-            let admit = |list: &mut AbortedTransactions| {
-                list.admit(&view, aborted_offsets.binary_search(&view.base_offset()).is_ok())
+            let batch_view = BatchView::new(&batch).map_err(|_| ResponseError::KafkaStorageError)?;
+            let batch_end_offset = next_offset(&batch_view).ok_or(ResponseError::KafkaStorageError)?;
+            let admit_batch = |list: &mut AbortedTransactions| {
+                list.admit(&batch_view, aborted_offsets.binary_search(&batch_view.base_offset()).is_ok())
             };
             if !self.budget.fits(batch.len())
                 || !budget.fits(batch.len())
-                || !self.aborted_transactions.as_mut().is_none_or(admit)
+                || !self.aborted_transactions.as_mut().is_none_or(admit_batch)
             {
                 self.is_full = true;
                 break;
@@ -179,7 +181,7 @@ impl PartitionRead {
             self.batches.push(batch);
         }
         self.is_full |= self.budget.remaining_bytes == 0;
-        Ok((self.batches.len() > previous_len).then_some(memory_guard))
+        Ok((self.batches.len() > previous_batch_count).then_some(memory_guard))
     }
 
     fn into_response(self) -> PartitionData {
@@ -194,9 +196,9 @@ impl PartitionRead {
 }
 
 /// Returns the offset after a stored batch.
-fn next_offset(view: &BatchView<'_>) -> Option<Offset> {
-    let last_offset_delta = u64::try_from(view.last_offset_delta()).ok()?;
-    view.base_offset().0.checked_add(last_offset_delta + 1).map(Offset)
+fn next_offset(batch_view: &BatchView<'_>) -> Option<Offset> {
+    let last_offset_delta = u64::try_from(batch_view.last_offset_delta()).ok()?;
+    batch_view.base_offset().0.checked_add(last_offset_delta + 1).map(Offset)
 }
 
 /// Concatenates batches and overwrites their leader epoch with the one in the metadata. Clients remember the newest
@@ -229,37 +231,41 @@ impl FetchCollector {
             partitions,
             in_flight_reads: Vec::new(),
             budget: ByteBudget::new(bytes),
-            permits: Vec::new(),
+            memory_permits: Vec::new(),
             gaps: Vec::new(),
         }
     }
 
     /// Stops reads at the first open transaction, and lists aborted transactions in the response.
     pub fn enable_read_committed(&mut self) {
-        self.partitions
-            .iter_mut()
-            .flatten()
-            .for_each(|part| part.aborted_transactions = Some(AbortedTransactions::default()));
+        self.partitions.iter_mut().flatten().for_each(|partition_read| {
+            partition_read.aborted_transactions = Some(AbortedTransactions::default())
+        });
     }
 
     /// Returns the partitions that can take more data, with their indexes.
     fn open_partitions(&self) -> impl Iterator<Item = (usize, &PartitionRead)> {
-        let parts = self.partitions.iter().enumerate();
-        parts.filter_map(|(index, part)| Some((index, part.as_ref().ok()?))).filter(|(_, part)| !part.is_full)
+        let indexed_partitions = self.partitions.iter().enumerate();
+        indexed_partitions
+            .filter_map(|(index, partition_read)| Some((index, partition_read.as_ref().ok()?)))
+            .filter(|(_, partition_read)| !partition_read.is_full)
     }
 
-    /// Returns the next reads: of the partitions known to have data if there are any, otherwise of all open partitions.
+    /// Returns the reads to issue next. If some partitions are known to have more data, only those are read; otherwise
+    /// all partitions that are not full.
     pub fn next_reads(&mut self) -> Vec<ReadRequest> {
         let has_more = self.has_more();
         let mut remaining_bytes = self.budget.remaining_bytes;
         let (mut in_flight, mut requests) = (Vec::new(), Vec::new());
-        for (index, part) in self.open_partitions().filter(|(_, part)| !has_more || part.has_more()) {
+        for (index, partition_read) in
+            self.open_partitions().filter(|(_, partition_read)| !has_more || partition_read.has_more())
+        {
             // Once the byte budget is spent, a read of 0 bytes only fetches the partition's offsets. Partitions found
             // to have data are read next.
-            let bytes = part.budget.remaining_bytes.min(remaining_bytes);
+            let bytes = partition_read.budget.remaining_bytes.min(remaining_bytes);
             remaining_bytes -= bytes;
             in_flight.push((index, bytes > 0));
-            requests.push(part.read_request(bytes));
+            requests.push(partition_read.read_request(bytes));
         }
         self.in_flight_reads = in_flight;
         requests
@@ -270,17 +276,18 @@ impl FetchCollector {
         for ((index, wants_batches), result) in
             std::mem::take(&mut self.in_flight_reads).into_iter().zip(result)
         {
-            let Ok(part) = &mut self.partitions[index] else { continue };
+            let Ok(partition_read) = &mut self.partitions[index] else { continue };
             let result = result.map_err(|error| fetch_error(&error));
             let gap = result
                 .as_ref()
                 .ok()
-                .filter(|result| result.start > part.next_offset)
-                .map(|result| (part.lane, result.start));
-            match result.and_then(|result| part.add_result(result, wants_batches, &mut self.budget)) {
-                Ok(permit) => self.permits.extend(permit),
+                .filter(|result| result.start_offset > partition_read.next_offset)
+                .map(|result| (partition_read.lane, result.start_offset));
+            match result.and_then(|result| partition_read.add_result(result, wants_batches, &mut self.budget))
+            {
+                Ok(permit) => self.memory_permits.extend(permit),
                 // Return the batches already read. The next fetch reports the error.
-                Err(_) if !part.batches.is_empty() => part.is_full = true,
+                Err(_) if !partition_read.batches.is_empty() => partition_read.is_full = true,
                 Err(error) => {
                     self.gaps.extend(gap);
                     self.partitions[index] = Err(error);
@@ -294,14 +301,17 @@ impl FetchCollector {
         &self.gaps
     }
 
-    /// Replaces a partition's response with UNKNOWN_SERVER_ERROR if `must_report` returns `true` for its lane,
-    /// requested offset and stalled or skipped transactions. The client keeps its position, and gets the events with
-    /// its next fetch.
+    /// Reports stalled or skipped transactions as UNKNOWN_SERVER_ERROR on each partition for which `must_report`
+    /// returns `true`. The client keeps its position and gets the events with its next fetch.
     pub fn report_transactions(&mut self, must_report: impl Fn(Lane, Offset, &[(State, Offset)]) -> bool) {
         for slot in &mut self.partitions {
-            if let Ok(part) = slot
-                && !part.transactions.is_empty()
-                && must_report(part.lane, part.fetch_offset, &part.transactions)
+            if let Ok(partition_read) = slot
+                && !partition_read.stalled_transactions.is_empty()
+                && must_report(
+                    partition_read.lane,
+                    partition_read.fetch_offset,
+                    &partition_read.stalled_transactions,
+                )
             {
                 *slot = Err(ResponseError::UnknownServerError);
             }
@@ -314,13 +324,13 @@ impl FetchCollector {
     }
 
     /// Whether `bytes` have been collected or the response is full.
-    pub fn has_enough(&self, bytes: usize) -> bool {
-        self.budget.used_bytes >= bytes || self.budget.remaining_bytes == 0
+    pub fn has_enough(&self, min_bytes: usize) -> bool {
+        self.budget.used_bytes >= min_bytes || self.budget.remaining_bytes == 0
     }
 
     /// Whether more data can be read without waiting.
     pub fn has_more(&self) -> bool {
-        self.open_partitions().any(|(_, part)| part.has_more())
+        self.open_partitions().any(|(_, partition_read)| partition_read.has_more())
     }
 
     /// Whether to respond without waiting, because a partition has an error or all are full.
@@ -329,30 +339,33 @@ impl FetchCollector {
     }
 
     /// Whether a partition has data that could not be read.
-    pub fn is_stuck(&self) -> bool {
-        self.open_partitions().any(|(_, part)| part.is_stuck)
+    pub fn has_unreadable_data(&self) -> bool {
+        self.open_partitions().any(|(_, partition_read)| partition_read.has_unreadable_data)
     }
 
     /// Returns the lane positions at which to wait for new data.
     pub fn pending_reads(&self) -> Vec<ReadRequest> {
-        self.open_partitions().map(|(_, part)| part.read_request(part.budget.remaining_bytes)).collect()
+        self.open_partitions()
+            .map(|(_, partition_read)| partition_read.read_request(partition_read.budget.remaining_bytes))
+            .collect()
     }
 
     /// Returns the fetch offsets that lie beyond the end of a locally written lane, each only once. Mirrors are
     /// skipped, because they may just be lagging.
     pub fn offsets_past_end(&mut self) -> Vec<OffsetPastEnd> {
-        let parts = self.partitions.iter_mut().enumerate();
-        let past_end = parts.filter_map(|(index, part)| {
-            let part = part.as_mut().ok()?;
-            let is_ahead =
-                part.topic.is_local() && part.next_offset > part.high_watermark && !part.is_offset_checked;
+        let indexed_partitions = self.partitions.iter_mut().enumerate();
+        let past_end = indexed_partitions.filter_map(|(partition_index, partition_read)| {
+            let partition_read = partition_read.as_mut().ok()?;
+            let is_ahead = partition_read.topic.is_local()
+                && partition_read.next_offset > partition_read.high_watermark
+                && !partition_read.is_offset_checked;
             is_ahead.then(|| {
-                part.is_offset_checked = true;
+                partition_read.is_offset_checked = true;
                 OffsetPastEnd {
-                    index,
-                    topic: part.topic.clone(),
-                    lane: part.lane,
-                    fetch_offset: part.next_offset,
+                    partition_index,
+                    topic: partition_read.topic.clone(),
+                    lane: partition_read.lane,
+                    fetch_offset: partition_read.next_offset,
                 }
             })
         });
@@ -360,26 +373,29 @@ impl FetchCollector {
     }
 
     /// Fails the partition with OFFSET_OUT_OF_RANGE.
-    pub fn reject(&mut self, past_end: &OffsetPastEnd) {
-        self.partitions[past_end.index] = Err(ResponseError::OffsetOutOfRange);
+    pub fn reject_offset(&mut self, past_end: &OffsetPastEnd) {
+        self.partitions[past_end.partition_index] = Err(ResponseError::OffsetOutOfRange);
     }
 
     /// Returns the bytes collected per stream, omitting streams with none.
     pub fn bytes_by_stream(&self) -> BTreeMap<StreamId, u64> {
         let mut streams = BTreeMap::new();
-        for part in self.partitions.iter().flatten().filter(|part| part.budget.used_bytes > 0) {
-            *streams.entry(part.lane.stream).or_default() += part.budget.used_bytes as u64;
+        for partition_read in
+            self.partitions.iter().flatten().filter(|partition_read| partition_read.budget.used_bytes > 0)
+        {
+            *streams.entry(partition_read.lane.stream).or_default() +=
+                partition_read.budget.used_bytes as u64;
         }
         streams
     }
 
     /// Returns each partition's response data, without the partition index set.
     pub fn into_responses(self) -> (Vec<PartitionData>, MemoryPermits) {
-        let response = |part: Result<PartitionRead, ResponseError>| match part {
-            Ok(part) => part.into_response(),
+        let response = |partition_read: Result<PartitionRead, ResponseError>| match partition_read {
+            Ok(partition_read) => partition_read.into_response(),
             Err(error) => PartitionData::default().with_error_code(error.code()).with_high_watermark(-1),
         };
-        (self.partitions.into_iter().map(response).collect(), self.permits)
+        (self.partitions.into_iter().map(response).collect(), self.memory_permits)
     }
 }
 
@@ -395,7 +411,7 @@ mod tests {
     /// Creates a collector with one partition per start offset.
     fn new_collector(start_offsets: &[u64], partition_bytes: usize, total_bytes: usize) -> FetchCollector {
         let topic = Topic::local(FakeBackend::default().create_stream("orders", 4)).unwrap();
-        let read = |(partition, start_offsets): (i32, &u64)| {
+        let new_partition_read = |(partition, start_offsets): (i32, &u64)| {
             Ok(PartitionRead::new(
                 topic.clone(),
                 topic.lane(partition).unwrap(),
@@ -403,7 +419,7 @@ mod tests {
                 partition_bytes,
             ))
         };
-        FetchCollector::new((0..).zip(start_offsets).map(read).collect(), total_bytes)
+        FetchCollector::new((0..).zip(start_offsets).map(new_partition_read).collect(), total_bytes)
     }
 
     /// Builds a stored batch of one event with leader epoch 5.
@@ -415,8 +431,8 @@ mod tests {
         let batches = offsets.map(stored_batch).collect();
         Ok(ReadResult {
             batches,
-            start: Offset(0),
-            end: Offset(end),
+            start_offset: Offset(0),
+            end_offset: Offset(end),
             stable_offset: Offset(end),
             aborted_offsets: Vec::new(),
             stalled_transactions: Vec::new(),
@@ -429,7 +445,7 @@ mod tests {
         let requests = collector.next_reads();
         requests
             .iter()
-            .map(|requests| (requests.lane.partition.0, requests.from.0, requests.max_bytes > 0))
+            .map(|requests| (requests.lane.partition.0, requests.from_offset.0, requests.max_bytes > 0))
             .collect()
     }
 
@@ -487,7 +503,7 @@ mod tests {
 
     #[test]
     fn events_before_a_gap_are_delivered_before_it_is_reported() {
-        let gap = || read_result(0..0, 30).map(|result| ReadResult { start: Offset(20), ..result });
+        let gap = || read_result(0..0, 30).map(|result| ReadResult { start_offset: Offset(20), ..result });
         let mut before_gap = new_collector(&[8], 1 << 20, 1 << 20);
         for read in [read_result(8..10, 30), gap()] {
             before_gap.next_reads();
@@ -507,7 +523,7 @@ mod tests {
         let mut collector = new_collector(&[0], 1 << 20, 1 << 20);
         collector.next_reads();
         collector.add_results(vec![read_result(0..0, 1)]);
-        assert!(collector.is_stuck() && !collector.has_more() && !collector.is_done());
+        assert!(collector.has_unreadable_data() && !collector.has_more() && !collector.is_done());
         assert_eq!(planned_reads(&mut collector), [(0, 0, true)]);
     }
 
@@ -519,7 +535,7 @@ mod tests {
         collector.add_results(vec![
             read_result(0..2, 5).map(|result| ReadResult { stable_offset: Offset(2), ..result }),
         ]);
-        assert!(!collector.has_more() && !collector.is_stuck());
+        assert!(!collector.has_more() && !collector.has_unreadable_data());
         let (responses, _) = collector.into_responses();
         assert_eq!((responses[0].last_stable_offset, responses[0].high_watermark), (2, 5));
         assert_eq!(responses[0].aborted_transactions, Some(Vec::new()));

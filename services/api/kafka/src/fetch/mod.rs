@@ -17,7 +17,7 @@ use meridian_types::Offset;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::backend::{Caller, Direction, Extent};
+use crate::backend::{Caller, LaneOffsets, QuotaDirection};
 use crate::fetch::collector::{FetchCollector, MemoryPermits, PartitionRead};
 use crate::fetch::request::{FetchOptions, session_request};
 use crate::fetch_sessions::{FetchParams, FetchSessions, PartitionKey, PartitionResponses, TopicRef};
@@ -28,8 +28,8 @@ use crate::topic::{find, internal};
 
 /// Delay before retrying data that exists but could not be read.
 const READ_RETRY_BACKOFF: Duration = Duration::from_millis(50);
-/// First Fetch version that is told of stalled or skipped transactions. kafkajs (at most version 11) would stop its
-/// consumer on that error.
+/// First Fetch version that gets an error for a stalled or skipped transaction. kafkajs, which uses version 11 at most,
+/// would stop its consumer on the error.
 const TRANSACTION_NOTICES_FROM_VERSION: i16 = 12;
 
 /// Handles Fetch.
@@ -48,7 +48,7 @@ pub(crate) async fn fetch<C: Caller>(
 async fn handle_fetch<C: Caller>(
     caller: &C,
     sessions: &Mutex<FetchSessions>,
-    notices: &GapNotices,
+    gap_notices: &GapNotices,
     version: i16,
     request: FetchRequest,
 ) -> (FetchResponse, MemoryPermits) {
@@ -70,10 +70,10 @@ async fn handle_fetch<C: Caller>(
         collector.enable_read_committed();
     }
     collect_batches(caller, &mut collector, options.min_bytes, deadline).await;
-    collector.gaps().iter().for_each(|(lane, resume_offset)| notices.record_gap(*lane, *resume_offset));
+    collector.gaps().iter().for_each(|(lane, resume_offset)| gap_notices.record_gap(*lane, *resume_offset));
     if version >= TRANSACTION_NOTICES_FROM_VERSION {
         collector.report_transactions(|lane, fetch_offset, transactions| {
-            notices.record_transactions(lane, fetch_offset, transactions)
+            gap_notices.record_transactions(lane, fetch_offset, transactions)
         });
     }
     let bytes_read = collector.bytes_by_stream();
@@ -86,7 +86,7 @@ async fn handle_fetch<C: Caller>(
         }
         Err(error) => FetchResponse::default().with_error_code(error.code()),
     };
-    (response.with_throttle_time_ms(Direction::Fetch.throttle_ms(caller)), permits)
+    (response.with_throttle_time_ms(QuotaDirection::Fetch.throttle_ms(caller)), permits)
 }
 
 /// Returns a random session id, which is unlikely to match one from another connection.
@@ -100,7 +100,7 @@ fn resolve_partitions<C: Caller>(
     partitions: &[(PartitionKey, FetchParams)],
 ) -> Vec<Result<PartitionRead, ResponseError>> {
     let mut topics = BTreeMap::new();
-    let resolve = |(key, params): &(PartitionKey, FetchParams)| {
+    let resolve_requested = |(key, params): &(PartitionKey, FetchParams)| {
         let topic =
             topics.entry(key.topic.clone()).or_insert_with_key(|topic_ref| resolve_topic(caller, topic_ref));
         topic
@@ -108,7 +108,7 @@ fn resolve_partitions<C: Caller>(
             .map_err(|error| *error)
             .and_then(|topic| resolve_partition(topic, key.partition, params))
     };
-    partitions.iter().map(resolve).collect()
+    partitions.iter().map(resolve_requested).collect()
 }
 
 /// Looks a topic up in this node's cache only, because the client already found the topic in its metadata.
@@ -157,7 +157,7 @@ async fn collect_batches<C: Caller>(
         let results = if collector.is_empty() {
             read_future.await
         } else {
-            // A fetch that already holds read memory must not wait indefinitely for more.
+            // Use a timeout, because a fetch that already holds memory permits must not wait indefinitely for more.
             let Ok(results) = timeout_at(deadline, read_future).await else { return };
             results
         };
@@ -172,14 +172,14 @@ async fn collect_batches<C: Caller>(
         if collector.is_done() {
             return;
         }
-        let more_data = async {
-            if collector.is_stuck() {
+        let wait_for_data = async {
+            if collector.has_unreadable_data() {
                 sleep(READ_RETRY_BACKOFF).await;
             } else {
                 caller.wait_for_events(&internal::without_internal(collector.pending_reads())).await;
             }
         };
-        if timeout_at(deadline, more_data).await.is_err() {
+        if timeout_at(deadline, wait_for_data).await.is_err() {
             return;
         }
     }
@@ -193,9 +193,9 @@ async fn reject_offsets_past_end<C: Caller>(caller: &C, collector: &mut FetchCol
     for past_end in collector.offsets_past_end() {
         let extents = caller.extents(past_end.topic.stream(), None).await;
         let ends_before_offset =
-            |extent: &Extent| extent.lane == past_end.lane && extent.end < past_end.fetch_offset;
+            |extent: &LaneOffsets| extent.lane == past_end.lane && extent.end_offset < past_end.fetch_offset;
         if extents.is_ok_and(|extents| extents.iter().any(ends_before_offset)) {
-            collector.reject(&past_end);
+            collector.reject_offset(&past_end);
         }
     }
 }

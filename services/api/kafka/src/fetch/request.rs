@@ -29,12 +29,13 @@ impl FetchOptions {
     pub fn from_request(request: &FetchRequest) -> Self {
         let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(MAX_RESPONSE_BYTES);
         let min_bytes = usize::try_from(request.min_bytes).unwrap_or(0);
-        let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(MAX_FETCH_WAIT);
+        let max_wait =
+            Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(MAX_FETCH_WAIT);
         Self {
             // With `min_bytes` 0 the fetch does not wait, but still returns the available data.
             min_bytes: min_bytes.max(1),
             max_bytes,
-            max_wait: if min_bytes == 0 { Duration::ZERO } else { wait },
+            max_wait: if min_bytes == 0 { Duration::ZERO } else { max_wait },
             read_committed: request.isolation_level == 1,
         }
     }
@@ -47,10 +48,10 @@ pub(crate) fn session_request(version: i16, request: FetchRequest) -> SessionReq
         // Copy the name, because a slice would keep the whole request in memory.
         if uses_topic_ids { TopicRef::Id(id) } else { TopicRef::Name(Arc::from(name.as_str())) }
     };
-    let mut fetches = Vec::new();
+    let mut partition_fetches = Vec::new();
     for topic in request.topics {
         let topic_ref = topic_ref(&topic.topic, topic.topic_id);
-        fetches.extend(topic.partitions.iter().map(|partition| {
+        partition_fetches.extend(topic.partitions.iter().map(|partition| {
             let params = FetchParams {
                 offset: partition.fetch_offset,
                 max_bytes: partition.partition_max_bytes,
@@ -62,14 +63,14 @@ pub(crate) fn session_request(version: i16, request: FetchRequest) -> SessionReq
     let mut forgotten_partitions = Vec::new();
     for topic in request.forgotten_topics_data {
         let topic_ref = topic_ref(&topic.topic, topic.topic_id);
-        let key = |partition| PartitionKey { topic: topic_ref.clone(), partition };
-        forgotten_partitions.extend(topic.partitions.into_iter().map(key));
+        let to_partition_key = |partition| PartitionKey { topic: topic_ref.clone(), partition };
+        forgotten_partitions.extend(topic.partitions.into_iter().map(to_partition_key));
     }
     SessionRequest {
         session_id: request.session_id,
         epoch: request.session_epoch,
         uses_topic_ids,
-        fetches,
+        fetches: partition_fetches,
         forgotten_partitions,
     }
 }

@@ -49,15 +49,20 @@ impl TestClient {
     }
 }
 
-fn decode_partition(data: PartitionData) -> FetchedPartition {
-    let (mut records, mut offsets) = (data.records.unwrap(), Vec::new());
+fn decode_partition(partition_data: PartitionData) -> FetchedPartition {
+    let (mut records, mut offsets) = (partition_data.records.unwrap(), Vec::new());
     while !records.is_empty() {
-        let length = u32::from_be_bytes(records[BATCH_LENGTH..LEADER_EPOCH].try_into().unwrap());
-        let batch = decode(records.split_to(LEADER_EPOCH + length as usize), &Limits::DEFAULT).unwrap();
+        let batch_length = u32::from_be_bytes(records[BATCH_LENGTH..LEADER_EPOCH].try_into().unwrap());
+        let batch = decode(records.split_to(LEADER_EPOCH + batch_length as usize), &Limits::DEFAULT).unwrap();
         offsets.extend(batch.map(|record| record.offset.0));
     }
-    let error = ResponseError::try_from_code(data.error_code);
-    FetchedPartition { partition: data.partition_index, error, high_watermark: data.high_watermark, offsets }
+    let error = ResponseError::try_from_code(partition_data.error_code);
+    FetchedPartition {
+        partition: partition_data.partition_index,
+        error,
+        high_watermark: partition_data.high_watermark,
+        offsets,
+    }
 }
 
 /// Builds a request for these partitions and offsets that waits up to ten seconds for one byte.
@@ -92,7 +97,7 @@ async fn returns_whole_batch_for_offset_inside_it() {
 #[tokio::test(start_paused = true)]
 async fn waits_for_min_bytes() {
     let client = TestClient::new();
-    let started = Instant::now();
+    let started_at = Instant::now();
     let delayed_appends = async {
         sleep(Duration::from_secs(1)).await;
         client.append(2, &["a"]);
@@ -101,15 +106,15 @@ async fn waits_for_min_bytes() {
     };
     let two_batches = fetch_request("orders", &[(2, 0)]).with_min_bytes(batch(&["a"]).len() as i32 + 1);
     let (fetched_partitions, ()) = tokio::join!(client.fetch_partitions(two_batches), delayed_appends);
-    assert_eq!((&fetched_partitions[0].offsets[..], started.elapsed().as_secs()), (&[0, 1][..], 2));
+    assert_eq!((&fetched_partitions[0].offsets[..], started_at.elapsed().as_secs()), (&[0, 1][..], 2));
 
-    let started = Instant::now();
+    let started_at = Instant::now();
     let empty_response = client.fetch_partitions(fetch_request("orders", &[(2, 2)])).await;
-    assert_eq!((empty_response[0].offsets.len(), started.elapsed().as_secs()), (0, 10));
-    let started = Instant::now();
+    assert_eq!((empty_response[0].offsets.len(), started_at.elapsed().as_secs()), (0, 10));
+    let started_at = Instant::now();
     client.fetch_partitions(fetch_request("orders", &[(2, 2)]).with_min_bytes(0)).await;
     client.fetch_partitions(fetch_request("orders", &[])).await;
-    assert_eq!(started.elapsed().as_secs(), 0, "who wants nothing does not wait");
+    assert_eq!(started_at.elapsed().as_secs(), 0, "who wants nothing does not wait");
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,13 +132,13 @@ async fn rejects_out_of_range_offset_unless_mirror_may_lag() {
     );
 
     // The client may have read further in `eu` than this mirror has replicated.
-    let started = Instant::now();
+    let started_at = Instant::now();
     let past_end_response = client.fetch_partitions(fetch_request("eu.orders", &[(0, 5)])).await;
     assert_eq!(
         past_end_response,
         [FetchedPartition { partition: 0, error: None, high_watermark: 1, offsets: vec![] }]
     );
-    assert_eq!(started.elapsed().as_secs(), 10);
+    assert_eq!(started_at.elapsed().as_secs(), 10);
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,18 +224,18 @@ async fn session_serves_partitions_round_robin() {
     let first_request =
         fetch_request("orders", &[(0, 0), (1, 0), (2, 0)]).with_max_bytes(1).with_session_epoch(0);
     let response = client.fetch(first_request).await;
-    let session = response.session_id;
+    let session_id = response.session_id;
     let fetched_partitions: Vec<FetchedPartition> =
         response.responses.into_iter().flat_map(|topic| topic.partitions).map(decode_partition).collect();
     assert!(
-        session > 0 && fetched_partitions.len() == 3 && fetched_partitions[0].offsets == [0],
+        session_id > 0 && fetched_partitions.len() == 3 && fetched_partitions[0].offsets == [0],
         "{fetched_partitions:?}"
     );
     let mut served_order = Vec::new();
     for (epoch, changed) in [(1, (0, 1)), (2, (1, 1)), (3, (2, 1))] {
         let next_request = fetch_request("orders", &[changed]).with_max_bytes(1);
         let fetched_partitions =
-            client.fetch_partitions(next_request.with_session_id(session).with_session_epoch(epoch)).await;
+            client.fetch_partitions(next_request.with_session_id(session_id).with_session_epoch(epoch)).await;
         served_order.extend(
             fetched_partitions
                 .iter()
@@ -239,19 +244,19 @@ async fn session_serves_partitions_round_robin() {
         );
     }
     assert_eq!(served_order, [1, 2, 0]);
-    let stale_request = fetch_request("orders", &[]).with_session_id(session).with_session_epoch(3);
+    let stale_request = fetch_request("orders", &[]).with_session_id(session_id).with_session_epoch(3);
     assert_eq!(client.fetch(stale_request).await.error_code, ResponseError::InvalidFetchSessionEpoch.code());
 }
 
 #[tokio::test(start_paused = true)]
 async fn internal_topic_returns_empty_after_max_wait() {
-    let (client, started) = (TestClient::new(), Instant::now());
+    let (client, started_at) = (TestClient::new(), Instant::now());
     let fetched_partitions = client.fetch_partitions(fetch_request("__consumer_offsets", &[(0, 0)])).await;
     assert_eq!(
         fetched_partitions,
         [FetchedPartition { partition: 0, error: None, high_watermark: 0, offsets: vec![] }]
     );
-    assert!(started.elapsed() >= Duration::from_secs(10));
+    assert!(started_at.elapsed() >= Duration::from_secs(10));
     let past_end_response = client.fetch_partitions(fetch_request("__consumer_offsets", &[(0, 1)])).await;
     assert_eq!(past_end_response[0].error, Some(ResponseError::OffsetOutOfRange));
 }

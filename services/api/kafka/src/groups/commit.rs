@@ -48,9 +48,10 @@ pub(crate) async fn offset_commit<C: Caller>(
 ) -> OffsetCommitResponse {
     let resolved_commit = ResolvedCommit::resolve(session.caller(), &request).await;
     let result = commit_all(session, &resolved_commit).await;
-    let errors =
-        |lane: &Lane| result.as_ref().map_or_else(|error| Some(*error), |errors| errors.get(lane).copied());
-    let topics = resolved_commit.error_codes(errors).map(|(name, partitions)| {
+    let error_for_lane = |lane: &Lane| {
+        result.as_ref().map_or_else(|error| Some(*error), |error_for_lane| error_for_lane.get(lane).copied())
+    };
+    let topics = resolved_commit.error_codes(error_for_lane).map(|(name, partitions)| {
         let partition = |(index, code)| {
             OffsetCommitResponsePartition::default().with_partition_index(index).with_error_code(code)
         };
@@ -65,7 +66,7 @@ pub(super) struct ResolvedCommit<'a> {
     request: &'a OffsetCommitRequest,
     topics: Vec<Result<Topic, ApiError>>,
     /// The lane or error of each requested partition, by topic.
-    lanes: Vec<Vec<Result<Lane, ResponseError>>>,
+    lanes_by_topic: Vec<Vec<Result<Lane, ResponseError>>>,
 }
 
 /// The group's name, the group if it has members on this node, and the offsets by stream.
@@ -75,8 +76,8 @@ impl<'a> ResolvedCommit<'a> {
     pub async fn resolve<C: Caller>(caller: &C, request: &'a OffsetCommitRequest) -> Self {
         let resolved_topic = request.topics.iter().map(|topic| find::by_name(caller, &topic.name)).collect();
         let resolved_topic: Vec<Result<Topic, ApiError>> = run_concurrently(resolved_topic).await;
-        let lanes = request.topics.iter().zip(&resolved_topic).map(resolve_lanes).collect();
-        Self { request, topics: resolved_topic, lanes }
+        let lanes_by_topic = request.topics.iter().zip(&resolved_topic).map(resolve_lanes).collect();
+        Self { request, topics: resolved_topic, lanes_by_topic }
     }
 
     /// Returns the offsets to commit. With `check_membership`, also checks that the sender may commit now.
@@ -88,11 +89,13 @@ impl<'a> ResolvedCommit<'a> {
         session: &Session<C>,
         check_membership: bool,
     ) -> Result<ValidatedCommit<C>, ResponseError> {
-        let Self { request, topics: resolved_topic, lanes } = self;
+        let Self { request, topics: resolved_topic, lanes_by_topic } = self;
         let name = GroupName::resolve(session.caller(), &request.group_id)?;
         let (mut offsets_by_stream, mut partitions) =
             (BTreeMap::<StreamId, StreamOffsets>::new(), Vec::new());
-        for ((topic, resolved_topic), lanes) in request.topics.iter().zip(resolved_topic).zip(lanes) {
+        for ((topic, resolved_topic), lanes_by_topic) in
+            request.topics.iter().zip(resolved_topic).zip(lanes_by_topic)
+        {
             // The internal topic has no events. Pattern subscribers commit it along with other topics, so ignore it
             // instead of failing.
             let Some(resolved_topic) =
@@ -106,7 +109,7 @@ impl<'a> ResolvedCommit<'a> {
                 stream_name: stream.name.clone(),
                 lanes: BTreeMap::new(),
             });
-            for (partition, lane) in topic.partitions.iter().zip(lanes) {
+            for (partition, lane) in topic.partitions.iter().zip(lanes_by_topic) {
                 let Ok(lane) = lane else { continue };
                 offsets.lanes.insert(*lane, notes::encode(committed_offset(partition)));
                 partitions.push(TopicPartition {
@@ -115,24 +118,24 @@ impl<'a> ResolvedCommit<'a> {
                 });
             }
         }
-        // Load the group only for a member's commit. A commit without a member id is rejected anyway if an unloaded
-        // group still has a stored proxy member.
+        // Load the group only if the commit has a member id. Without one, the backend itself rejects the commit while
+        // the group still has a stored proxy member.
         if !request.member_id.is_empty() {
             session.groups().load(session.caller(), &name).await?;
         }
-        // A tool that is not a member commits through the group that reads these streams.
+        // If the client is not a member, such as an admin tool, commit through the group that reads these streams.
         let reads_stream =
             |group: &Arc<Group<C>>| offsets_by_stream.keys().any(|stream| group.proxy(*stream).is_some());
-        let group = session.groups().find(&name, session.caller(), &request.member_id);
+        let group = session.groups().find_for_member(&name, session.caller(), &request.member_id);
         let group = group.or_else(|| session.groups().groups_named(&name).into_iter().find(reads_stream));
         let generation = request.generation_id_or_member_epoch;
-        let identity = MemberIds {
+        let member_ids = MemberIds {
             member: owned_str(&request.member_id),
             instance: request.group_instance_id.as_deref().map(owned_str),
         };
         match &group {
             _ if !check_membership => {}
-            Some(group) => group.check_commit(&identity, generation, &partitions)?,
+            Some(group) => group.check_commit(&member_ids, generation, &partitions)?,
             None if generation < 0 => {}
             None => return Err(ResponseError::UnknownMemberId),
         }
@@ -145,7 +148,7 @@ impl<'a> ResolvedCommit<'a> {
         &self,
         errors: impl Fn(&Lane) -> Option<ResponseError>,
     ) -> impl Iterator<Item = (TopicName, Vec<(i32, i16)>)> {
-        self.request.topics.iter().zip(&self.lanes).map(move |(topic, lanes)| {
+        self.request.topics.iter().zip(&self.lanes_by_topic).map(move |(topic, lanes)| {
             let partitions = topic.partitions.iter().zip(lanes).map(|(partition, lane)| {
                 let error = lane.map_or_else(Some, |lane| errors(&lane));
                 (partition.partition_index, error.map_or(0, |error| error.code()))
@@ -242,7 +245,10 @@ pub(super) async fn commit_stream<C: Caller>(
         }
         if group.is_some_and(Group::is_unloaded) || name.has_moved(caller) {
             // Return a retriable error, because the member keeps its partitions at the new coordinator.
-            return Err(ApiError::new(Reason::NotLeader, "cannot commit offsets: another node now coordinates the consumer group; try again"));
+            return Err(ApiError::new(
+                Reason::NotLeader,
+                "cannot commit offsets: another node now coordinates the consumer group; try again",
+            ));
         }
         lost_partitions = response.lost.into_iter().collect();
         if has_no_member {

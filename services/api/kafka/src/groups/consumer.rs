@@ -40,8 +40,8 @@ struct HeartbeatError {
 
 impl From<ResponseError> for HeartbeatError {
     fn from(error: ResponseError) -> Self {
-        let hint = "the group has members that use the classic protocol: stop those members first";
-        Self { error, message: (error == ResponseError::GroupIdNotFound).then(|| hint.to_owned()) }
+        let error_hint = "the group has members that use the classic protocol: stop those members first";
+        Self { error, message: (error == ResponseError::GroupIdNotFound).then(|| error_hint.to_owned()) }
     }
 }
 
@@ -93,7 +93,7 @@ async fn handle_heartbeat<C: Caller>(
 ) -> Result<HeartbeatResponse, HeartbeatError> {
     let name = GroupName::resolve(session.caller(), &request.group_id)?;
     let (epoch, is_join) = (request.member_epoch, request.member_epoch == 0);
-    let identity =
+    let member_ids =
         MemberIds { member: member.clone(), instance: request.instance_id.as_deref().map(owned_str) };
     if member.is_empty() {
         return Err(invalid_request(
@@ -102,8 +102,8 @@ async fn handle_heartbeat<C: Caller>(
     }
     let membership = session.groups().load(session.caller(), &name).await?;
     if [LEAVE_EPOCH, STATIC_LEAVE_EPOCH].contains(&epoch) {
-        let group = session.groups().find(&name, session.caller(), member);
-        group.ok_or(ResponseError::UnknownMemberId)?.leave(&identity, epoch == STATIC_LEAVE_EPOCH)?;
+        let group = session.groups().find_for_member(&name, session.caller(), member);
+        group.ok_or(ResponseError::UnknownMemberId)?.leave(&member_ids, epoch == STATIC_LEAVE_EPOCH)?;
         membership.save(session.caller()).await?;
         return Ok(HeartbeatResponse { epoch, assignment: None, heartbeat_interval: Duration::ZERO });
     }
@@ -137,7 +137,7 @@ async fn handle_heartbeat<C: Caller>(
         if let Some(topic) =
             topic.filter(|topic| topic.is_internal() || context.streams.contains_key(&topic.stream().id))
         {
-            partition_counts.insert(topic.id(), topic.stream().partitions.cast_signed());
+            partition_counts.insert(topic.id(), topic.stream().partition_count.cast_signed());
             readable_topics.insert(name);
         }
     }
@@ -150,7 +150,7 @@ async fn handle_heartbeat<C: Caller>(
     let heartbeat = Heartbeat {
         member: member.clone(),
         epoch,
-        instance: identity.instance,
+        instance: member_ids.instance,
         rack: request.rack_id.as_deref().map(owned_str),
         client_id: owned_str(session.client_id()),
         host: context.host.clone(),
@@ -171,7 +171,7 @@ async fn handle_heartbeat<C: Caller>(
             owned_partitions.iter().flat_map(to_partitions).collect()
         }),
     };
-    let group = membership.open(&context.claims)?;
+    let group = membership.find_or_create_group(&context.claims)?;
     let response = group.handle_heartbeat(context, heartbeat).await?;
     membership.save(caller).await?;
     Ok(response)
@@ -185,15 +185,17 @@ async fn resolve_subscription<C: Caller>(
     member: &Arc<str>,
     request: &ConsumerGroupHeartbeatRequest,
 ) -> Result<(Vec<Arc<str>>, Option<PatternMatch>), HeartbeatError> {
-    let subscription = |members: &Members| {
+    let current_subscription = |members: &Members| {
         let Members::Modern(modern) = members else { return None };
         modern.members().get(member).map(|member| (member.topic_names.clone(), member.pattern_match.clone()))
     };
     let (topic_names, previous_match) = if request.member_epoch == 0 {
         (Vec::new(), None)
     } else {
-        let group = session.groups().find(group, session.caller(), member);
-        group.and_then(|group| group.with_members(subscription)).ok_or(ResponseError::UnknownMemberId)?
+        let group = session.groups().find_for_member(group, session.caller(), member);
+        group
+            .and_then(|group| group.with_members(current_subscription))
+            .ok_or(ResponseError::UnknownMemberId)?
     };
     let requested_subscription = request.subscribed_topic_names.as_ref();
     let topic_names = requested_subscription
@@ -202,7 +204,10 @@ async fn resolve_subscription<C: Caller>(
     let pattern = requested_subscription
         .or_else(|| previous_match.as_ref().map(|previous_match| previous_match.pattern.clone()));
     let Some(pattern) = pattern.filter(|pattern| !pattern.is_empty()) else { return Ok((topic_names, None)) };
-    Ok((topic_names, Some(session.groups().patterns.find(session.caller(), pattern, previous_match).await?)))
+    Ok((
+        topic_names,
+        Some(session.groups().pattern_cache.find(session.caller(), pattern, previous_match).await?),
+    ))
 }
 
 /// Handles ConsumerGroupDescribe.

@@ -60,12 +60,12 @@ async fn delete_idle_group<C: Caller>(session: &Session<C>, id: &str) -> Result<
     if native_groups.is_empty() {
         return Err(ResponseError::GroupIdNotFound);
     }
-    // Check deletion protection up front, so that a group is never partly deleted. The first stream is skipped,
-    // because its delete call checks it.
+    // Check deletion protection up front, so that a group is never partly deleted. The first native group needs no
+    // check, because deleting it fails if it is protected.
     for group in native_groups.iter().skip(1) {
-        let details =
+        let group_details =
             get_group_or_queue(caller, stream_name(group), &name.name).await.map_err(group_error)?;
-        if details.is_some_and(|details| details.deletion_protection) {
+        if group_details.is_some_and(|group_details| group_details.deletion_protection) {
             return Err(ResponseError::PolicyViolation);
         }
     }
@@ -142,16 +142,20 @@ async fn delete_lane_offsets<C: Caller>(
     stream: &StreamView,
     lanes_to_delete: &BTreeSet<Lane>,
 ) -> Result<(), ApiError> {
-    let committed = resume_positions(get_consumer_group(caller, stream.name.as_str(), &name.name).await?);
-    if !committed.keys().any(|lane| lanes_to_delete.contains(lane)) {
+    let committed_positions =
+        resume_positions(get_consumer_group(caller, stream.name.as_str(), &name.name).await?);
+    if !committed_positions.keys().any(|lane| lanes_to_delete.contains(lane)) {
         return Ok(());
     }
-    let remaining_positions = committed.into_iter().filter(|(lane, _)| !lanes_to_delete.contains(lane));
+    let remaining_positions =
+        committed_positions.into_iter().filter(|(lane, _)| !lanes_to_delete.contains(lane));
     let lanes: BTreeMap<Lane, (Offset, String)> = remaining_positions
-        .map(|(lane, committed)| (lane, (Offset(committed.next), committed.note)))
+        .map(|(lane, committed_positions)| {
+            (lane, (Offset(committed_positions.next), committed_positions.note))
+        })
         .collect();
-    // A reset clears all of a group's commits, so reset it to the remaining positions and commit them again. As in
-    // Kafka, the group still exists if none remain.
+    // Offsets can only be cleared by resetting the whole group, so reset it to the remaining positions and commit
+    // those again. As in Kafka, the group still exists if no offsets remain.
     let mut cursor = Cursor::start(stream.id);
     lanes.iter().for_each(|(lane, (next_offset, _))| cursor.set(lane.origin, lane.partition, *next_offset));
     let start_position = v1::group_start::From::Cursor(cursor.to_bytes().into());

@@ -53,20 +53,20 @@ struct PartitionOffset {
 }
 
 impl PartitionOffset {
-    fn unset(partition: i32, error_code: i16) -> Self {
+    fn uncommitted(partition: i32, error_code: i16) -> Self {
         Self { partition, offset: -1, leader_epoch: NO_LEADER_EPOCH, metadata: StrBytes::new(), error_code }
     }
 
     /// Reports that an open transaction is about to change the offset. The client retries.
     fn unstable(partition: i32) -> Self {
-        Self::unset(partition, ResponseError::UnstableOffsetCommit.code())
+        Self::uncommitted(partition, ResponseError::UnstableOffsetCommit.code())
     }
 
-    fn from_committed(topic: &Topic, partition: i32, entry: &v1::CommittedLane) -> Self {
+    fn from_committed(topic: &Topic, partition: i32, committed_lane: &v1::CommittedLane) -> Self {
         let CommittedOffset { offset, epoch: leader_epoch, metadata } =
-            notes::decode(entry.next, &entry.note);
-        // Omit the leader epoch for a mirror. A client would use it to validate its offset, and if a failed-over group
-        // is ahead of this mirror, it would assume that the log was truncated instead of waiting.
+            notes::decode(committed_lane.next, &committed_lane.note);
+        // Omit the leader epoch for another region's topic. After a failover the group may be ahead of this region's
+        // mirror, and a client that validates its offset by epoch would assume truncation instead of waiting.
         let leader_epoch = if topic.is_local() { leader_epoch } else { NO_LEADER_EPOCH };
         Self { partition, offset, leader_epoch, metadata: str_bytes(metadata), error_code: 0 }
     }
@@ -101,7 +101,7 @@ pub(crate) async fn offset_fetch<C: Caller>(
         // Version 1 has no top-level error code.
         Err(error) if version == 1 => {
             let error_response = |requested_topics: RequestedTopic| {
-                let error_response = |partition| PartitionOffset::unset(partition, error.code());
+                let error_response = |partition| PartitionOffset::uncommitted(partition, error.code());
                 let partitions = requested_topics.partitions.into_iter().map(error_response).collect();
                 topic_response(TopicOffsets { name: requested_topics.name, partitions })
             };
@@ -167,7 +167,8 @@ async fn fetch_offsets<C: Caller>(
     let name = GroupName::resolve(caller, group)?;
     if let Some((member, epoch)) = member.filter(|(_, epoch)| *epoch >= 0) {
         session.groups().load(caller, &name).await?;
-        let group = session.groups().find(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
+        let group =
+            session.groups().find_for_member(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
         group.with_members(|members| match members {
             Members::Modern(modern) => modern.check_fetch(member, epoch),
             // Classic members do not identify themselves in this request.
@@ -208,30 +209,30 @@ async fn fetch_offsets<C: Caller>(
         offsets_by_stream.insert(stream, group);
     }
     let offsets = requested_topics.into_iter().zip(&topics).map(|(requested_topics, topic)| {
-        let entry = topic.as_ref().map(|topic| (topic, &offsets_by_stream[&topic.stream().id]));
-        let position = |partition| match entry {
+        let topic_and_offsets = topic.as_ref().map(|topic| (topic, &offsets_by_stream[&topic.stream().id]));
+        let offset_of_partition = |partition| match topic_and_offsets {
             Ok((topic, Ok(_)))
                 if topic.lane(partition).is_some_and(|lane| unstable_lanes.contains(&lane)) =>
             {
                 PartitionOffset::unstable(partition)
             }
             Ok((topic, Ok(lanes))) => {
-                let entry = topic.lane(partition).and_then(|lane| lanes.get(&lane));
-                entry.map_or_else(
-                    || PartitionOffset::unset(partition, 0),
-                    |entry| PartitionOffset::from_committed(topic, partition, entry),
+                let topic_and_offsets = topic.lane(partition).and_then(|lane| lanes.get(&lane));
+                topic_and_offsets.map_or_else(
+                    || PartitionOffset::uncommitted(partition, 0),
+                    |topic_and_offsets| PartitionOffset::from_committed(topic, partition, topic_and_offsets),
                 )
             }
-            Ok((_, Err(error))) => PartitionOffset::unset(partition, error_codes::code(error)),
+            Ok((_, Err(error))) => PartitionOffset::uncommitted(partition, error_codes::code(error)),
             Err(error) if error.reason == Reason::PermissionDenied => {
-                PartitionOffset::unset(partition, error_codes::code(error))
+                PartitionOffset::uncommitted(partition, error_codes::code(error))
             }
             // An unknown topic has no committed offset. Do not return an error, because clients would stop.
-            Err(_) => PartitionOffset::unset(partition, 0),
+            Err(_) => PartitionOffset::uncommitted(partition, 0),
         };
         TopicOffsets {
             name: requested_topics.name,
-            partitions: requested_topics.partitions.into_iter().map(position).collect(),
+            partitions: requested_topics.partitions.into_iter().map(offset_of_partition).collect(),
         }
     });
     Ok(offsets.collect())
@@ -252,14 +253,13 @@ async fn resume_offsets<C: Caller>(
         return Ok(resume_positions(group));
     };
     if global_group.cursor.is_empty() {
-        let message =
-            "cannot fetch the group's offsets: the region where the group is active is unreachable, and \
+        let message = "cannot fetch the group's offsets: the region where the group is active is unreachable, and \
              the group has not failed over to this region yet";
         return Err(ApiError::new(Reason::NotReady, message));
     }
     let mut lanes = resume_positions(group);
     for writer in &stream.writer_regions {
-        for partition in (0..stream.partitions).map(Partition) {
+        for partition in (0..stream.partition_count).map(Partition) {
             lanes.entry(Lane { stream: stream.id, partition, origin: writer.origin }).or_default();
         }
     }
@@ -269,7 +269,7 @@ async fn resume_offsets<C: Caller>(
         // trigger `auto.offset.reset`.
         for extent in caller.extents(stream, None).await? {
             if let Some(position) = lanes.get_mut(&extent.lane).filter(|position| is_uncommitted(position)) {
-                position.next = position.next.max(extent.start.0);
+                position.next = position.next.max(extent.start_offset.0);
             }
         }
     }

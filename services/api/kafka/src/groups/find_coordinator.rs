@@ -21,12 +21,12 @@ pub(crate) async fn find_coordinator<C: Caller>(
     version: i16,
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
-    let find = |key: &str| find_broker(session.caller(), request.key_type, key);
+    let find_broker_for = |key: &str| find_broker(session.caller(), request.key_type, key);
     let response = FindCoordinatorResponse::default();
     if version >= 4 {
         let coordinators = request.coordinator_keys.iter().map(|key| {
             let coordinator = Coordinator::default().with_key(key.clone());
-            match find(key.as_str()) {
+            match find_broker_for(key.as_str()) {
                 Ok(broker) => coordinator
                     .with_node_id(broker_id(&broker))
                     .with_host(str_bytes(broker.host))
@@ -40,7 +40,7 @@ pub(crate) async fn find_coordinator<C: Caller>(
         });
         return response.with_coordinators(coordinators.collect());
     }
-    match find(request.key.as_str()) {
+    match find_broker_for(request.key.as_str()) {
         Ok(broker) => response
             .with_node_id(broker_id(&broker))
             .with_host(str_bytes(broker.host))

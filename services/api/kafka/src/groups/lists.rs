@@ -48,14 +48,15 @@ pub(crate) async fn list_groups<C: Caller>(
         Ok(listings) => listings,
         Err(error) => return ListGroupsResponse::default().with_error_code(error.code()),
     };
-    let matches_filter = |filter: &[StrBytes], value: &str| {
-        filter.is_empty() || filter.iter().any(|filter| filter.eq_ignore_ascii_case(value))
+    let matches_filter = |matching_listings: &[StrBytes], value: &str| {
+        matching_listings.is_empty()
+            || matching_listings.iter().any(|matching_listings| matching_listings.eq_ignore_ascii_case(value))
     };
-    let filter = listings.into_iter().filter(|(_, listing)| {
+    let matching_listings = listings.into_iter().filter(|(_, listing)| {
         matches_filter(&request.states_filter, listing.state)
             && matches_filter(&request.types_filter, listing.group_type)
     });
-    let listed_groups = filter.map(|(name, listing)| {
+    let listed_groups = matching_listings.map(|(name, listing)| {
         ListedGroup::default()
             .with_group_id(GroupId(str_bytes(group_ids::kafka_id_for(&name))))
             .with_protocol_type(str_bytes(listing.protocol_type))
@@ -72,7 +73,7 @@ async fn collect_listings<C: Caller>(
     let group_error = |error| error_codes::group_error(&error);
     let (local_node, tenant) = (caller.cluster_info().local_node, caller.tenant().map_err(group_error)?);
     // Wait for proxy members to leave, so that a group whose last Kafka member has just left is listed as empty.
-    for group in session.groups().in_tenant(&tenant) {
+    for group in session.groups().tenant_groups(&tenant) {
         group.wait_for_released_proxies().await;
     }
     let mut listings: BTreeMap<String, GroupListing> = BTreeMap::new();
@@ -91,16 +92,16 @@ async fn collect_listings<C: Caller>(
             listing.state = "Stable";
         }
     }
-    for group in session.groups().in_tenant(&tenant) {
+    for group in session.groups().tenant_groups(&tenant) {
         let listing = group.with_members(|members| match members {
             _ if members.is_empty() => None,
-            Members::Classic(classic) => {
-                let (protocol_type, state) = (classic.protocols().0.to_string(), classic.state());
+            Members::Classic(classic_group) => {
+                let (protocol_type, state) = (classic_group.protocols().0.to_string(), classic_group.state());
                 Some(GroupListing { protocol_type, state, group_type: "classic" })
             }
-            Members::Modern(modern) => Some(GroupListing {
+            Members::Modern(consumer_group) => Some(GroupListing {
                 protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
-                state: modern.state(),
+                state: consumer_group.state(),
                 group_type: "consumer",
             }),
         });
@@ -198,13 +199,13 @@ async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<Des
 /// Describes a group's Kafka members, or returns `None` if it has none. Newer tools use ConsumerGroupDescribe for
 /// consumer-protocol groups.
 fn describe_members<C: Caller>(caller: &C, members: &Members) -> Option<DescribedGroup> {
-    let classic = match members {
+    let classic_group = match members {
         _ if members.is_empty() => return None,
-        Members::Classic(classic) => classic,
-        Members::Modern(modern) => return Some(describe_consumer_group(caller, modern)),
+        Members::Classic(classic_group) => classic_group,
+        Members::Modern(consumer_group) => return Some(describe_consumer_group(caller, consumer_group)),
     };
-    let (protocol_type, protocol) = classic.protocols();
-    let members = classic.members().iter().map(|(id, member)| {
+    let (protocol_type, protocol) = classic_group.protocols();
+    let members = classic_group.members().iter().map(|(id, member)| {
         DescribedGroupMember::default()
             .with_member_id(str_bytes(id))
             .with_group_instance_id(member.instance.as_ref().map(str_bytes))
@@ -214,14 +215,14 @@ fn describe_members<C: Caller>(caller: &C, members: &Members) -> Option<Describe
             .with_member_assignment(member.assignment.clone())
     });
     let description = DescribedGroup::default()
-        .with_group_state(str_bytes(classic.state()))
+        .with_group_state(str_bytes(classic_group.state()))
         .with_protocol_type(str_bytes(protocol_type))
         .with_protocol_data(str_bytes(protocol));
     Some(description.with_members(members.collect()))
 }
 
-fn describe_consumer_group<C: Caller>(caller: &C, modern: &ConsumerGroup) -> DescribedGroup {
-    let members = modern.members().iter().map(|(id, member)| {
+fn describe_consumer_group<C: Caller>(caller: &C, consumer_group: &ConsumerGroup) -> DescribedGroup {
+    let members = consumer_group.members().iter().map(|(id, member)| {
         let assigned_partitions =
             partitions_by_topic(member.assignment()).into_iter().filter_map(|(id, partitions)| {
                 let name = TopicName(str_bytes(find::by_id(caller, id)?.name()));
@@ -235,9 +236,9 @@ fn describe_consumer_group<C: Caller>(caller: &C, modern: &ConsumerGroup) -> Des
             .with_member_assignment(encode_assignment(assigned_partitions.collect()))
     });
     DescribedGroup::default()
-        .with_group_state(str_bytes(modern.state()))
+        .with_group_state(str_bytes(consumer_group.state()))
         .with_protocol_type(str_bytes(CONSUMER_PROTOCOL_TYPE))
-        .with_protocol_data(str_bytes(modern.assignor().name()))
+        .with_protocol_data(str_bytes(consumer_group.assignor().name()))
         .with_members(members.collect())
 }
 

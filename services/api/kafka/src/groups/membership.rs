@@ -46,7 +46,8 @@ async fn send_to_group<C: Caller>(
     let group_response = async {
         let name = GroupName::resolve(caller, group)?;
         let membership = session.groups().load(caller, &name).await?;
-        let group = session.groups().find(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
+        let group =
+            session.groups().find_for_member(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
         let is_heartbeat = matches!(request, GroupRequest::Heartbeat { .. });
         let group_response = group.handle_classic(request).await;
         if !is_heartbeat {
@@ -57,8 +58,8 @@ async fn send_to_group<C: Caller>(
     group_response.await.unwrap_or_else(GroupResponse::Rejected)
 }
 
-fn into_result(outcome: GroupResponse) -> Result<(), ResponseError> {
-    match outcome {
+fn into_result(group_response: GroupResponse) -> Result<(), ResponseError> {
+    match group_response {
         GroupResponse::Done => Ok(()),
         GroupResponse::Rejected(error) => Err(error),
         _ => Err(ResponseError::UnknownServerError),
@@ -74,10 +75,10 @@ pub(crate) async fn join_group<C: Caller>(
     let response = JoinGroupResponse::default().with_member_id(request.member_id.clone());
     match handle_join(session, version, &request).await.unwrap_or_else(GroupResponse::Rejected) {
         GroupResponse::JoinResult(join_result) => {
-            let members = join_result.members.into_iter().map(|(identity, metadata)| {
+            let members = join_result.members.into_iter().map(|(member_ids, metadata)| {
                 JoinGroupResponseMember::default()
-                    .with_member_id(str_bytes(identity.member))
-                    .with_group_instance_id(identity.instance.map(str_bytes))
+                    .with_member_id(str_bytes(member_ids.member))
+                    .with_group_instance_id(member_ids.instance.map(str_bytes))
                     .with_metadata(metadata)
             });
             response
@@ -105,20 +106,21 @@ async fn handle_join<C: Caller>(
     if !SESSION_TIMEOUT_RANGE_MS.contains(&request.session_timeout_ms) {
         return Err(ResponseError::InvalidSessionTimeout);
     }
-    let millis = |millis: i32| Duration::from_millis(u64::try_from(millis).unwrap_or_default());
+    let ms_to_duration =
+        |ms_to_duration: i32| Duration::from_millis(u64::try_from(ms_to_duration).unwrap_or_default());
     // Version 0 uses the session timeout as the rebalance timeout.
     let rebalance_timeout_ms = if request.rebalance_timeout_ms > 0 {
         request.rebalance_timeout_ms
     } else {
         request.session_timeout_ms
     };
-    let identity = member_identity(&request.member_id, request.group_instance_id.as_ref());
-    let id_prefix = identity.instance.as_deref().unwrap_or(session.client_id());
+    let member_ids = member_identity(&request.member_id, request.group_instance_id.as_ref());
+    let id_prefix = member_ids.instance.as_deref().unwrap_or(session.client_id());
     let protocols = request.protocols.iter().map(|protocol| Protocol {
         name: owned_str(&protocol.name),
         metadata: Bytes::copy_from_slice(&protocol.metadata),
     });
-    let join = JoinRequest {
+    let join_request = JoinRequest {
         new_member_id: format!("{id_prefix}-{}", Uuid::new_v4()).into(),
         requires_member_id: version >= 4,
         can_skip_assignment: version >= 9,
@@ -126,21 +128,22 @@ async fn handle_join<C: Caller>(
         profile: MemberProfile {
             client_id: owned_str(session.client_id()),
             host: owned_str(&session.client_address().to_string()),
-            session_timeout: millis(request.session_timeout_ms),
-            rebalance_timeout: millis(rebalance_timeout_ms),
+            session_timeout: ms_to_duration(request.session_timeout_ms),
+            rebalance_timeout: ms_to_duration(rebalance_timeout_ms),
             protocols: protocols.collect(),
         },
-        identity,
+        identity: member_ids,
     };
-    let topics = subscribed_topics(&join);
+    let topics = subscribed_topics(&join_request);
     let topics: Vec<&str> = topics.iter().map(|topic| &**topic).collect();
     let membership = session.groups().load(session.caller(), &name).await?;
-    let mut context = permissions::authorize_member(session, &name, &join.identity.member, &topics).await?;
-    if *join.protocol_type != *CONSUMER_PROTOCOL_TYPE {
-        context.claims.insert(Claim::Protocol(join.protocol_type.clone()));
+    let mut context =
+        permissions::authorize_member(session, &name, &join_request.identity.member, &topics).await?;
+    if *join_request.protocol_type != *CONSUMER_PROTOCOL_TYPE {
+        context.claims.insert(Claim::Protocol(join_request.protocol_type.clone()));
     }
-    let group = membership.open(&context.claims)?;
-    let group_response = group.join(context, join).await;
+    let group = membership.find_or_create_group(&context.claims)?;
+    let group_response = group.join(context, join_request).await;
     if matches!(group_response, GroupResponse::JoinResult(_)) {
         membership.save(session.caller()).await?;
     }
@@ -189,8 +192,8 @@ pub(crate) async fn heartbeat<C: Caller>(
     _version: i16,
     request: HeartbeatRequest,
 ) -> HeartbeatResponse {
-    let identity = member_identity(&request.member_id, request.group_instance_id.as_ref());
-    let group_request = GroupRequest::Heartbeat { identity, generation: request.generation_id };
+    let member_ids = member_identity(&request.member_id, request.group_instance_id.as_ref());
+    let group_request = GroupRequest::Heartbeat { identity: member_ids, generation: request.generation_id };
     HeartbeatResponse::default().with_error_code(error_code(into_result(
         send_to_group(session, &request.group_id, &request.member_id, group_request).await,
     )))
@@ -204,9 +207,9 @@ pub(crate) async fn leave_group<C: Caller>(
 ) -> LeaveGroupResponse {
     let response = LeaveGroupResponse::default();
     if version < 3 {
-        let leave = GroupRequest::Leave(member_identity(&request.member_id, None));
+        let leave_request = GroupRequest::Leave(member_identity(&request.member_id, None));
         return response.with_error_code(error_code(into_result(
-            send_to_group(session, &request.group_id, &request.member_id, leave).await,
+            send_to_group(session, &request.group_id, &request.member_id, leave_request).await,
         )));
     }
     match remove_members(session, &request.group_id, &request.members).await {
@@ -234,19 +237,19 @@ async fn remove_members<C: Caller>(
     }
     let mut responses = Vec::with_capacity(members.len());
     for member in members {
-        let identity = member_identity(&member.member_id, member.group_instance_id.as_ref());
-        let groups = if identity.member.is_empty() {
+        let member_ids = member_identity(&member.member_id, member.group_instance_id.as_ref());
+        let groups = if member_ids.member.is_empty() {
             permitted_groups.clone()
         } else {
-            Vec::from_iter(session.groups().find(&name, session.caller(), &identity.member))
+            Vec::from_iter(session.groups().find_for_member(&name, session.caller(), &member_ids.member))
         };
         let mut result = Err(ResponseError::UnknownMemberId);
         for group in groups {
             result = if group.with_members(|members| matches!(members, Members::Modern(_))) {
                 // Consumer-protocol members leave by heartbeat, so this is an admin tool removing one permanently.
-                group.leave(&identity, false)
+                group.leave(&member_ids, false)
             } else {
-                into_result(group.handle_classic(GroupRequest::Leave(identity.clone())).await)
+                into_result(group.handle_classic(GroupRequest::Leave(member_ids.clone())).await)
             };
             if result != Err(ResponseError::UnknownMemberId) {
                 break;

@@ -26,8 +26,8 @@ pub(super) struct CommittedOffset<'a> {
     pub metadata: &'a str,
 }
 
-/// Returns the native position and note. The epoch is optional for clients, so it is omitted if the note would be too
-/// long.
+/// Returns the native position and its note (the metadata string stored with it). The leader epoch is optional for
+/// clients, so it is omitted if the note would be too long.
 pub(super) fn encode(CommittedOffset { offset, epoch, metadata }: CommittedOffset<'_>) -> (Offset, String) {
     let (next_offset, note) = match u64::try_from(offset) {
         Ok(next_offset) => (Offset(next_offset), metadata.to_owned()),
@@ -39,8 +39,8 @@ pub(super) fn encode(CommittedOffset { offset, epoch, metadata }: CommittedOffse
     (next_offset, note_with_epoch.filter(|note| note.len() <= MAX_NOTE_BYTES).unwrap_or(note))
 }
 
-/// Whether the commit fits in a note and reads back with the same offset and metadata. A negative offset takes up
-/// part of the note, and metadata that imitates a prefix can be ambiguous.
+/// Whether the commit fits into a native position's metadata string and decodes to the same offset and metadata. A
+/// negative offset uses part of the space, and metadata that starts with a delimiter can be ambiguous.
 pub(super) fn is_storable(committed: CommittedOffset<'_>) -> bool {
     let (next_offset, note) = encode(committed);
     let decoded = decode(next_offset.0, &note);
@@ -83,13 +83,14 @@ mod tests {
 
     #[test]
     fn oversized_and_ambiguous_metadata_is_not_storable() {
-        let storable = |offset, metadata: &str| is_storable(CommittedOffset { offset, epoch: 1, metadata });
-        assert!(storable(7, &"x".repeat(MAX_NOTE_BYTES)));
-        assert!(!storable(7, &"x".repeat(MAX_NOTE_BYTES + 1)));
-        assert!(storable(-1, &"x".repeat(MAX_NOTE_BYTES - 4)));
-        assert!(!storable(-1, &"x".repeat(MAX_NOTE_BYTES - 3)));
-        assert!(storable(7, "\0-1\0"));
-        assert!(!storable(0, "\0-1\0"));
+        let is_storable_with =
+            |offset, metadata: &str| is_storable(CommittedOffset { offset, epoch: 1, metadata });
+        assert!(is_storable_with(7, &"x".repeat(MAX_NOTE_BYTES)));
+        assert!(!is_storable_with(7, &"x".repeat(MAX_NOTE_BYTES + 1)));
+        assert!(is_storable_with(-1, &"x".repeat(MAX_NOTE_BYTES - 4)));
+        assert!(!is_storable_with(-1, &"x".repeat(MAX_NOTE_BYTES - 3)));
+        assert!(is_storable_with(7, "\0-1\0"));
+        assert!(!is_storable_with(0, "\0-1\0"));
     }
 
     #[test]

@@ -73,16 +73,16 @@ async fn has_permission<C: Caller>(
     if resources.is_empty() {
         resources.push(format!("{}/*", group.tenant));
     }
-    let mut outcome = Ok(false);
+    let mut check_result = Ok(false);
     for resource in resources {
         match is_allowed(caller, permission, resource).await {
             Ok(true) => return Ok(true),
-            Err(error) if error.reason.is_passing() => outcome = Err(error_codes::group_error(&error)),
+            Err(error) if error.reason.is_passing() => check_result = Err(error_codes::group_error(&error)),
             // A permanent error, such as an invalid stream name, counts as a denial.
             Ok(false) | Err(_) => {}
         }
     }
-    outcome
+    check_result
 }
 
 /// Fails, and audits the denial, unless the client has the permission for the group on one of the streams.
@@ -159,8 +159,10 @@ pub(super) async fn authorize_member<C: Caller>(
 ) -> Result<MemberContext<C>, ResponseError> {
     let caller = session.caller();
     // An existing member's streams were authorized earlier, and are not checked again.
-    let previous_streams =
-        session.groups().find(group, caller, member).and_then(|group| group.member_streams(member));
+    let previous_streams = session
+        .groups()
+        .find_for_member(group, caller, member)
+        .and_then(|group| group.member_streams(member));
     let is_already_authorized = |stream: &StreamId| {
         previous_streams.as_ref().is_some_and(|previous_streams| previous_streams.contains_key(stream))
     };
@@ -202,7 +204,7 @@ pub(super) async fn authorize_member<C: Caller>(
         .keys()
         .copied()
         .map(Claim::Stream)
-        .chain([Claim::Principal(caller.view_key().principal)])
+        .chain([Claim::Principal(caller.visibility_key().principal)])
         .collect();
     Ok(MemberContext {
         caller: Some(caller.clone()),

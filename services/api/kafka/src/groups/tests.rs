@@ -71,8 +71,8 @@ impl Fixture {
         backend.on(move |request: v1::CommitRequest| {
             let mut group = group.lock();
             if group.member != request.member {
-                let lost = request.holds.iter().map(|held| held.partition).collect();
-                return Ok(v1::CommitResponse { lost });
+                let lost_partitions = request.holds.iter().map(|held| held.partition).collect();
+                return Ok(v1::CommitResponse { lost: lost_partitions });
             }
             for (lane, next_offset) in Cursor::from_bytes(&request.cursor).unwrap().lanes() {
                 let is_for_lane = |note: &&v1::LaneNote| note.lane == Some(lane.into());
@@ -113,7 +113,7 @@ impl Fixture {
         metadata.put_i16(0);
         let subscription = ConsumerProtocolSubscription::default().with_topics(vec![str_bytes("orders")]);
         subscription.encode(&mut metadata, 0).unwrap();
-        let range = JoinGroupRequestProtocol::default()
+        let range_protocol = JoinGroupRequestProtocol::default()
             .with_name(str_bytes("range"))
             .with_metadata(metadata.freeze());
         let request = JoinGroupRequest::default()
@@ -122,7 +122,7 @@ impl Fixture {
             .with_session_timeout_ms(10_000)
             .with_rebalance_timeout_ms(10_000)
             .with_protocol_type(str_bytes("consumer"))
-            .with_protocols(vec![range]);
+            .with_protocols(vec![range_protocol]);
         join_group(&self.session, 9, request).await
     }
 
@@ -212,39 +212,39 @@ async fn commits_fetches_and_deletes_group_offsets() {
     assert!(!fixture.native_group.lock().member.is_empty(), "the group has its place on the bus");
     let stale_generation_code = ResponseError::IllegalGeneration.code();
     assert_eq!(fixture.commit(&member, generation - 1, 9).await, [stale_generation_code, unknown_code]);
-    let unknown_member = ResponseError::UnknownMemberId.code();
+    let unknown_member_code = ResponseError::UnknownMemberId.code();
     assert_eq!(
         fixture.commit("", -1, 9).await,
-        [unknown_member, unknown_code],
+        [unknown_member_code, unknown_code],
         "tools wait until there are no members"
     );
-    let fetched = |topic: &str, partition, next_offset, note: &str| {
+    let fetched_offset = |topic: &str, partition, next_offset, note: &str| {
         (topic.to_owned(), partition, next_offset, note.to_owned())
     };
     assert_eq!(
         fixture.fetch(Some(&["orders", "other"])).await,
         [
-            fetched("orders", 0, 7, "here"),
-            fetched("orders", 1, -1, ""),
-            fetched("other", 0, -1, ""),
-            fetched("other", 1, -1, "")
+            fetched_offset("orders", 0, 7, "here"),
+            fetched_offset("orders", 1, -1, ""),
+            fetched_offset("other", 0, -1, ""),
+            fetched_offset("other", 1, -1, "")
         ]
     );
-    assert_eq!(fixture.fetch(None).await, [fetched("orders", 0, 7, "here")]);
-    let delete =
+    assert_eq!(fixture.fetch(None).await, [fetched_offset("orders", 0, 7, "here")]);
+    let delete_request =
         || DeleteGroupsRequest::default().with_groups_names(vec![group_id("billing"), group_id("none")]);
-    let delete_response = delete_groups(&fixture.session, 2, delete()).await;
-    let codes = |response: kafka_protocol::messages::DeleteGroupsResponse| {
+    let delete_response = delete_groups(&fixture.session, 2, delete_request()).await;
+    let error_codes_of = |response: kafka_protocol::messages::DeleteGroupsResponse| {
         response.results.iter().map(|result| result.error_code).collect::<Vec<_>>()
     };
     let (in_use, not_found) = (ResponseError::NonEmptyGroup.code(), ResponseError::GroupIdNotFound.code());
-    assert_eq!(codes(delete_response), [in_use, not_found]);
+    assert_eq!(error_codes_of(delete_response), [in_use, not_found]);
 
-    let leave =
+    let leave_request =
         LeaveGroupRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes(&member));
-    assert_eq!(leave_group(&fixture.session, 2, leave).await.error_code, 0);
+    assert_eq!(leave_group(&fixture.session, 2, leave_request).await.error_code, 0);
     assert_eq!(fixture.commit("", -1, 3).await, [0, unknown_code], "a tool has it go back");
-    assert_eq!(fixture.fetch(None).await, [fetched("orders", 0, 3, "here")]);
+    assert_eq!(fixture.fetch(None).await, [fetched_offset("orders", 0, 3, "here")]);
     let first_partition = OffsetDeleteRequestPartition::default().with_partition_index(0);
     let orders = OffsetDeleteRequestTopic::default()
         .with_name(TopicName(str_bytes("orders")))
@@ -254,7 +254,7 @@ async fn commits_fetches_and_deletes_group_offsets() {
     let offsets_deleted = offset_delete(&fixture.session, 0, delete_offsets).await;
     assert_eq!((offsets_deleted.error_code, offsets_deleted.topics[0].partitions[0].error_code), (0, 0));
     assert!(fixture.fetch(None).await.is_empty(), "positions are forgotten, and not with the whole group");
-    assert_eq!(codes(delete_groups(&fixture.session, 2, delete()).await), [0, not_found]);
+    assert_eq!(error_codes_of(delete_groups(&fixture.session, 2, delete_request()).await), [0, not_found]);
     assert!(fixture.native_group.lock().member.is_empty(), "the group has left the bus");
 }
 
@@ -279,8 +279,12 @@ async fn uncommitted_lane_resumes_at_group_start() {
         [(v1::GroupScope::Region, [4, -1, -1, -1]), (v1::GroupScope::Global, [4, 0, 0, 2])]
     {
         set_group(scope, cursor.to_bytes());
-        let fetched = fixture.fetch(Some(&["orders", "eu.orders"])).await;
-        assert_eq!(fetched.iter().map(|fetched| fetched.2).collect::<Vec<_>>(), expected, "{scope:?}");
+        let fetched_offset = fixture.fetch(Some(&["orders", "eu.orders"])).await;
+        assert_eq!(
+            fetched_offset.iter().map(|fetched_offset| fetched_offset.2).collect::<Vec<_>>(),
+            expected,
+            "{scope:?}"
+        );
     }
 
     set_group(v1::GroupScope::Global, Vec::new());
@@ -302,8 +306,9 @@ async fn rejects_unauthorized_join() {
         HeartbeatRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes("nobody"));
     let unknown_code = ResponseError::UnknownMemberId.code();
     assert_eq!(heartbeat(&fixture.session, 4, request).await.error_code, unknown_code);
-    let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("billing"), group_id("mails")]);
-    let groups = describe_groups(&fixture.session, 5, describe).await.groups;
+    let describe_request =
+        DescribeGroupsRequest::default().with_groups(vec![group_id("billing"), group_id("mails")]);
+    let groups = describe_groups(&fixture.session, 5, describe_request).await.groups;
     assert_eq!(groups.iter().map(|group| &*group.group_state).collect::<Vec<_>>(), ["Empty", "Dead"]);
 }
 
@@ -327,8 +332,8 @@ async fn consumer_protocol_member_receives_assignment() {
         .with_member_epoch(join_response.member_epoch);
     let owned_partitions =
         TopicPartitions::default().with_topic_id(assigned[0].topic_id).with_partitions(vec![0, 1]);
-    let ack = heartbeat_request.clone().with_topic_partitions(Some(vec![owned_partitions]));
-    let response = consumer_group_heartbeat(&fixture.session, 1, ack).await;
+    let ack_request = heartbeat_request.clone().with_topic_partitions(Some(vec![owned_partitions]));
+    let response = consumer_group_heartbeat(&fixture.session, 1, ack_request).await;
     assert_eq!(
         (response.error_code, response.member_epoch, response.assignment),
         (0, join_response.member_epoch, None)
@@ -377,9 +382,10 @@ async fn pattern_assigns_only_readable_topics() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (heartbeat_request, topics) = send_heartbeat(heartbeat_request).await;
     assert_eq!(topics, ["orders", "orders-2"]);
-    let by_name = heartbeat_request.with_subscribed_topic_names(Some(vec![TopicName(str_bytes("orders-2"))]));
+    let by_name_request =
+        heartbeat_request.with_subscribed_topic_names(Some(vec![TopicName(str_bytes("orders-2"))]));
     assert_eq!(
-        send_heartbeat(by_name.with_subscribed_topic_regex(Some(str_bytes("")))).await.1,
+        send_heartbeat(by_name_request.with_subscribed_topic_regex(Some(str_bytes("")))).await.1,
         ["orders-2"]
     );
 }
@@ -503,7 +509,7 @@ async fn lists_escaped_group_under_its_kafka_id() {
     let list_response =
         list_groups(&fixture.session, 4, kafka_protocol::messages::ListGroupsRequest::default()).await;
     assert_eq!(list_response.groups[0].group_id, group_id("my group"));
-    let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("my group")]);
-    let description = describe_groups(&fixture.session, 5, describe).await.groups.remove(0);
+    let describe_request = DescribeGroupsRequest::default().with_groups(vec![group_id("my group")]);
+    let description = describe_groups(&fixture.session, 5, describe_request).await.groups.remove(0);
     assert_eq!((&description.group_id, description.group_state.as_str()), (&group_id("my group"), "Empty"));
 }

@@ -19,7 +19,7 @@ use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
 use crate::coordinator::proxy_member::ProxyStatus;
 use crate::session::Session;
-use crate::transactions::Producer;
+use crate::transactions::TransactionalProducer;
 use crate::{Caller, error_codes};
 
 /// Handles TxnOffsetCommit.
@@ -29,15 +29,19 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
     request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
     let (id, epoch) = (request.producer_id, request.producer_epoch);
-    let producer =
-        Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced: false };
-    let commit = OffsetCommitRequest::default()
+    let producer = TransactionalProducer {
+        transactional_id: &request.transactional_id,
+        id,
+        epoch,
+        supports_fenced_error: false,
+    };
+    let commit_request = OffsetCommitRequest::default()
         .with_group_id(request.group_id.clone())
         .with_generation_id_or_member_epoch(request.generation_id)
         .with_member_id(request.member_id.clone())
         .with_group_instance_id(request.group_instance_id.clone())
         .with_topics(request.topics.iter().map(to_commit_topic).collect());
-    let resolved_commit = ResolvedCommit::resolve(session.caller(), &commit).await;
+    let resolved_commit = ResolvedCommit::resolve(session.caller(), &commit_request).await;
     // Producers before version 3, and those that are given only the group id, do not identify a member.
     let has_member = request.generation_id >= 0 || !request.member_id.is_empty();
     let validated_commit = match resolved_commit.validate(session, has_member).await {
@@ -48,7 +52,7 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
     };
     let add_result = match validated_commit {
         Ok((name, group, streams)) if !streams.is_empty() => {
-            let add = async {
+            let add_positions = async {
                 for positions in &streams {
                     check_group_is_local(session.caller(), group.as_deref(), &name, positions).await?;
                 }
@@ -59,7 +63,7 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
                     .await
                     .map(drop)
             };
-            add.await
+            add_positions.await
         }
         Ok(_) => Ok(()),
         // Producers expect ILLEGAL_GENERATION for a stale epoch.

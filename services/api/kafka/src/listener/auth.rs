@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use kafka_protocol::protocol::StrBytes;
-use meridian_access::{Proof, Signature};
+use meridian_access::{ScramProof, Signature};
 use meridian_wire::ApiError;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -68,8 +68,8 @@ impl<B: Backend> ConnectionAuth<B> {
     ///
     /// # Errors
     /// The key is rejected.
-    pub fn authenticate_key(&self, key: String) -> Result<(), ApiError> {
-        self.set_caller(self.listener.backend.authenticate(&self.peer, Credentials::ApiKey(key))?);
+    pub fn authenticate_key(&self, api_key: String) -> Result<(), ApiError> {
+        self.set_caller(self.listener.backend.authenticate(&self.peer, Credentials::ApiKey(api_key))?);
         Ok(())
     }
 
@@ -77,8 +77,8 @@ impl<B: Backend> ConnectionAuth<B> {
     ///
     /// # Errors
     /// The proof is rejected.
-    pub fn authenticate_scram(&self, proof: &Proof) -> Result<Signature, ApiError> {
-        let (caller, signature) = self.listener.backend.authenticate_scram(&self.peer, proof)?;
+    pub fn authenticate_scram(&self, scram_proof: &ScramProof) -> Result<Signature, ApiError> {
+        let (caller, signature) = self.listener.backend.authenticate_scram(&self.peer, scram_proof)?;
         self.set_caller(caller);
         Ok(signature)
     }
@@ -99,9 +99,9 @@ impl<B: Backend> ConnectionAuth<B> {
     /// it authenticates.
     pub fn session(&self, client_id: Option<StrBytes>) -> Result<Session<B::Caller>, ApiError> {
         let mut session = self.session.lock();
-        if let Some(existing_auth) = &*session {
-            existing_auth.caller().check_credentials()?;
-            return Ok(existing_auth.for_request(client_id));
+        if let Some(existing_caller) = &*session {
+            existing_caller.caller().check_credentials()?;
+            return Ok(existing_caller.for_request(client_id));
         }
         let initial_session =
             self.new_session(self.listener.backend.authenticate(&self.peer, Credentials::Anonymous)?);
@@ -112,8 +112,8 @@ impl<B: Backend> ConnectionAuth<B> {
 
     /// Returns the caller if the client is authenticated or needs no key.
     pub fn caller(&self) -> Option<B::Caller> {
-        let existing_auth = self.session.lock().as_ref().map(|session| session.caller().clone());
-        existing_auth.or_else(|| Some(self.session(None).ok()?.caller().clone()))
+        let existing_caller = self.session.lock().as_ref().map(|session| session.caller().clone());
+        existing_caller.or_else(|| Some(self.session(None).ok()?.caller().clone()))
     }
 
     fn new_session(&self, caller: B::Caller) -> Session<B::Caller> {

@@ -16,7 +16,7 @@ use super::auth::{ConnectionAuth, Listener};
 use super::error::ConnectionError;
 use super::frames::FrameReader;
 use super::outbox::{Outbox, Response};
-use super::sasl::Handshake;
+use super::sasl::SaslHandshake;
 use super::step::{FrameAction, step};
 use crate::backend::{Backend, Caller, Peer};
 use crate::dispatch::{DispatchError, answer};
@@ -48,9 +48,10 @@ pub(super) async fn serve<B: Backend>(
     if let Err(error) = serve_requests(&mut frames, &mut writer, &auth, &shutdown).await {
         if let ConnectionError::WrongProtocol(foreign_protocol) = &error {
             let (protocol, port) = (foreign_protocol.name(), auth.listener().settings.client_port);
-            let text = format!("this port serves the Kafka protocol, not {protocol}: connect to port {port}");
+            let error_text =
+                format!("this port serves the Kafka protocol, not {protocol}: connect to port {port}");
             sleep(WRONG_PROTOCOL_DELAY).await;
-            let _ = writer.write_all(&foreign_protocol.error_response(&text)).await;
+            let _ = writer.write_all(&foreign_protocol.error_response(&error_text)).await;
         }
         if matches!(error, ConnectionError::Unauthenticated(_)) {
             sleep(AUTH_FAILURE_DELAY).await;
@@ -67,29 +68,30 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
     auth: &ConnectionAuth<B>,
     shutdown: &CancellationToken,
 ) -> Result<(), ConnectionError> {
-    // A stream makes reading cancel-safe: it keeps its progress, such as its position in the semaphore's queue, while
-    // other branches run.
+    // Wrap the reader in a `Stream` to make it cancel-safe: a pending read keeps its progress, such as its place in
+    // the semaphore's queue, while other `select!` branches run.
     let frames = futures::stream::unfold(frames, |frames| async move {
         let next_frame = frames.next().await.transpose()?;
         Some((next_frame, frames))
     });
     tokio::pin!(frames);
-    let mut handshake = Handshake::default();
-    let mut in_flight: FuturesOrdered<BoxFuture<'static, Result<Option<Response>, DispatchError>>> =
+    let mut handshake = SaslHandshake::default();
+    let mut in_flight_requests: FuturesOrdered<BoxFuture<'static, Result<Option<Response>, DispatchError>>> =
         FuturesOrdered::new();
     let mut outbox = Outbox::default();
     let mut allows_pipelining = true;
-    let outcome = loop {
-        let has_capacity = in_flight.len() + outbox.len() < MAX_IN_FLIGHT_REQUESTS
-            && (allows_pipelining || in_flight.is_empty());
+    let connection_result = loop {
+        let has_capacity = in_flight_requests.len() + outbox.len() < MAX_IN_FLIGHT_REQUESTS
+            && (allows_pipelining || in_flight_requests.is_empty());
         tokio::select! {
             biased;
-            Some(result) = in_flight.next(), if !in_flight.is_empty() => match result {
+            Some(result) = in_flight_requests.next(), if !in_flight_requests.is_empty() => match result {
                 Ok(Some(response)) => outbox.push(response),
                 Ok(None) => {}
                 Err(error) => {
-                    // Drop the later requests, because the client would mistake their responses for the missing one.
-                    in_flight.clear();
+                    // Drop the later requests, because the client would mistake the next response for the answer to
+                    // the failed request.
+                    in_flight_requests.clear();
                     break Err(error.into());
                 }
             },
@@ -97,25 +99,25 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
             () = shutdown.cancelled() => break Ok(()),
             next_frame = frames.next(), if has_capacity => match next_frame {
                 Some(Ok(frame)) => match step(frame, &mut handshake, auth) {
-                    Ok(step) => {
-                        let is_last = matches!(step, FrameAction::Reject(_));
-                        allows_pipelining = step.allows_pipelining();
-                        in_flight.push_back(run_step(step).boxed());
-                        if is_last {
+                    Ok(frame_action) => {
+                        let is_last_request = matches!(frame_action, FrameAction::Reject(_));
+                        allows_pipelining = frame_action.allows_pipelining();
+                        in_flight_requests.push_back(run_frame_action(frame_action).boxed());
+                        if is_last_request {
                             break Ok(());
                         }
                     }
                     Err(error) => break Err(error),
                 },
                 // The client is not idle: it is waiting for a response.
-                Some(Err(ConnectionError::IdleTimeout(_))) if !in_flight.is_empty() => {}
+                Some(Err(ConnectionError::IdleTimeout(_))) if !in_flight_requests.is_empty() => {}
                 Some(Err(error)) => break Err(error),
                 None => break Ok(()),
             },
         }
     };
-    let drain = async {
-        while let Some(Ok(response)) = in_flight.next().await {
+    let flush_remaining = async {
+        while let Some(Ok(response)) = in_flight_requests.next().await {
             if let Some(response) = response {
                 outbox.push(response);
             }
@@ -124,15 +126,17 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
         write_responses(&mut outbox, writer).await
     };
     // A failure to send the last responses does not change why the connection ended.
-    let _ = timeout(DRAIN_TIMEOUT, drain).await;
-    outcome
+    let _ = timeout(DRAIN_TIMEOUT, flush_remaining).await;
+    connection_result
 }
 
-async fn run_step<C: Caller>(step: FrameAction<C>) -> Result<Option<Response>, DispatchError> {
-    if matches!(step, FrameAction::Reject(_)) {
+async fn run_frame_action<C: Caller>(
+    frame_action: FrameAction<C>,
+) -> Result<Option<Response>, DispatchError> {
+    if matches!(frame_action, FrameAction::Reject(_)) {
         sleep(AUTH_FAILURE_DELAY).await;
     }
-    match step {
+    match frame_action {
         FrameAction::Respond(bytes) | FrameAction::Reject(bytes) => {
             Ok(Some(Response { bytes, _permits: Vec::new() }))
         }

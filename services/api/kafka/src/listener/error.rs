@@ -56,14 +56,14 @@ pub(super) enum ConnectionError {
 pub(super) struct ErrorLog(Mutex<Option<(String, Instant)>>);
 
 impl ErrorLog {
-    pub fn record(&self, from: SocketAddr, error: &ConnectionError) {
+    pub fn record(&self, peer_address: SocketAddr, error: &ConnectionError) {
         let reason = error.to_string();
         if matches!(error, ConnectionError::Io(_) | ConnectionError::IdleTimeout(_))
             || !self.should_warn(&reason)
         {
-            tracing::debug!(%from, %reason, "a Kafka client connection ended");
+            tracing::debug!(%peer_address, %reason, "a Kafka client connection ended");
         } else {
-            tracing::warn!(%from, %reason, "closed a Kafka client connection");
+            tracing::warn!(%peer_address, %reason, "closed a Kafka client connection");
         }
     }
 

@@ -30,21 +30,21 @@ impl ForeignProtocol {
     }
 
     /// Encodes `text` as an error that the client is likely to display.
-    pub fn error_response(self, text: &str) -> Vec<u8> {
+    pub fn error_response(self, error_text: &str) -> Vec<u8> {
         match self {
             Self::Http => {
-                let length = text.len() + 1;
+                let content_length = error_text.len() + 1;
                 format!(
-                    "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{text}\n"
+                    "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: {content_length}\r\nConnection: close\r\n\r\n{error_text}\n"
                 )
                 .into_bytes()
             }
             // RFC 9113: an empty SETTINGS frame, and GOAWAY with PROTOCOL_ERROR and a text.
             Self::Http2 => {
-                let length = u32::try_from(8 + text.len()).unwrap_or(8).to_be_bytes();
+                let content_length = u32::try_from(8 + error_text.len()).unwrap_or(8).to_be_bytes();
                 let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-                let go_away = [7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
-                [&settings[..], &length[1..], &go_away, text.as_bytes()].concat()
+                let goaway_frame = [7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+                [&settings[..], &content_length[1..], &goaway_frame, error_text.as_bytes()].concat()
             }
         }
     }
@@ -58,8 +58,8 @@ mod tests {
     fn detects_http_but_not_kafka_requests() {
         assert_eq!(ForeignProtocol::detect(*b"GET "), Some(ForeignProtocol::Http));
         assert_eq!(ForeignProtocol::detect(*b"PRI "), Some(ForeignProtocol::Http2));
-        for length in [0, 26, 1_048_576, 104_857_600_u32] {
-            assert_eq!(ForeignProtocol::detect(length.to_be_bytes()), None);
+        for content_length in [0, 26, 1_048_576, 104_857_600_u32] {
+            assert_eq!(ForeignProtocol::detect(content_length.to_be_bytes()), None);
         }
     }
 

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::auth::ConnectionAuth;
 use super::error::ConnectionError;
 use super::foreign_protocol::ForeignProtocol;
-use crate::backend::{Backend, Caller as _, Direction};
+use crate::backend::{Backend, Caller as _, QuotaDirection};
 
 /// Kafka's default request size limit.
 const MAX_PRODUCE_BYTES: usize = 100 * 1024 * 1024;
@@ -38,10 +38,10 @@ const API_KEY_BYTES: usize = 2;
 
 /// Returns the quota that a request waits for before it is read, if any. ShareFetch is throttled later, because it also
 /// carries acknowledgements.
-fn quota_direction(key: i16) -> Option<Direction> {
-    match ApiKey::try_from(key) {
-        Ok(ApiKey::Produce) => Some(Direction::Produce),
-        Ok(ApiKey::Fetch) => Some(Direction::Fetch),
+fn quota_direction(api_key: i16) -> Option<QuotaDirection> {
+    match ApiKey::try_from(api_key) {
+        Ok(ApiKey::Produce) => Some(QuotaDirection::Produce),
+        Ok(ApiKey::Fetch) => Some(QuotaDirection::Fetch),
         _ => None,
     }
 }
@@ -50,7 +50,7 @@ fn quota_direction(key: i16) -> Option<Direction> {
 pub(super) struct Frame {
     pub bytes: Bytes,
     /// The request's share of the node's request memory. `None` if the semaphore is closed.
-    pub permit: Option<OwnedSemaphorePermit>,
+    pub memory_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Reads request frames from a connection.
@@ -87,50 +87,50 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
             self.has_received_data = true;
         }
         self.fill_with_timeout(LENGTH_PREFIX_BYTES, READ_TIMEOUT).await?;
-        let prefix = [self.buffer[0], self.buffer[1], self.buffer[2], self.buffer[3]];
-        if let Some(foreign) = ForeignProtocol::detect(prefix) {
+        let length_prefix = [self.buffer[0], self.buffer[1], self.buffer[2], self.buffer[3]];
+        if let Some(foreign) = ForeignProtocol::detect(length_prefix) {
             return Err(ConnectionError::WrongProtocol(foreign));
         }
-        let bytes = u32::from_be_bytes(prefix) as usize;
-        let mut direction = None;
+        let bytes = u32::from_be_bytes(length_prefix) as usize;
+        let mut traffic_direction = None;
         if bytes >= API_KEY_BYTES {
             self.fill_with_timeout(LENGTH_PREFIX_BYTES + API_KEY_BYTES, READ_TIMEOUT).await?;
-            direction = quota_direction(i16::from_be_bytes([
+            traffic_direction = quota_direction(i16::from_be_bytes([
                 self.buffer[LENGTH_PREFIX_BYTES],
                 self.buffer[LENGTH_PREFIX_BYTES + 1],
             ]));
         }
         if bytes > MAX_UNAUTHENTICATED_BYTES {
-            let api_limit_bytes = if direction == Some(Direction::Produce) {
+            let api_limit_bytes = if traffic_direction == Some(QuotaDirection::Produce) {
                 MAX_PRODUCE_BYTES
             } else {
                 MAX_OTHER_REQUEST_BYTES
             };
-            let limit = api_limit_bytes.min(listener.settings.max_request_bytes);
-            if bytes > limit {
-                return Err(ConnectionError::TooLarge { bytes, limit });
+            let limit_bytes = api_limit_bytes.min(listener.settings.max_request_bytes);
+            if bytes > limit_bytes {
+                return Err(ConnectionError::TooLarge { bytes, limit: limit_bytes });
             }
             self.auth.session(None)?;
         }
-        // As in Kafka, mute a client that is over its quota. Do so before it reserves any memory.
-        if let Some(direction) = direction
+        // As in Kafka, stop reading from a client that is over its quota, before its request reserves any memory.
+        if let Some(traffic_direction) = traffic_direction
             && let Some(caller) = self.auth.caller()
         {
-            // A disconnect is not noticed while the client is muted, so apply the idle timeout.
+            // A disconnect is not noticed while reading is paused, so apply the idle timeout.
             let idle_timeout = listener.settings.idle_timeout;
-            timeout(idle_timeout, caller.wait_for_quota(direction))
+            timeout(idle_timeout, caller.wait_for_quota(traffic_direction))
                 .await
                 .map_err(|_| ConnectionError::IdleTimeout(idle_timeout))?;
         }
         // `bytes` is within the limits checked above, and the semaphore is never closed.
-        let permit = listener.request_budget.clone().acquire_many_owned(bytes as u32).await.ok();
+        let memory_permit = listener.request_budget.clone().acquire_many_owned(bytes as u32).await.ok();
         self.fill_with_timeout(
             LENGTH_PREFIX_BYTES + bytes,
             READ_TIMEOUT + READ_TIMEOUT_PER_MIB * (bytes >> 20) as u32,
         )
         .await?;
         self.buffer.advance(LENGTH_PREFIX_BYTES);
-        Ok(Some(Frame { bytes: self.buffer.split_to(bytes).freeze(), permit }))
+        Ok(Some(Frame { bytes: self.buffer.split_to(bytes).freeze(), memory_permit }))
     }
 
     /// Reads until `bytes` are buffered. Returns `false` if the client closes the connection first.
@@ -155,12 +155,12 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
 
     /// Discards input until the client closes its side or `LINGER_TIMEOUT` elapses.
     pub async fn linger(&mut self) {
-        let drain = async {
+        let discard_input = async {
             self.buffer.reserve(READ_BUFFER_BYTES);
             while matches!(self.reader.read_buf(&mut self.buffer).await, Ok(1..)) {
                 self.buffer.clear();
             }
         };
-        let _ = timeout(LINGER_TIMEOUT, drain).await;
+        let _ = timeout(LINGER_TIMEOUT, discard_input).await;
     }
 }

@@ -52,12 +52,12 @@ impl Buf for Outbox {
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        let mut count = 0;
+        let mut filled_slices = 0;
         for (slice, response) in slices.iter_mut().zip(&self.responses) {
             *slice = IoSlice::new(&response.bytes);
-            count += 1;
+            filled_slices += 1;
         }
-        count
+        filled_slices
     }
 
     fn advance(&mut self, mut count: usize) {
@@ -81,18 +81,21 @@ mod tests {
 
     #[test]
     fn releases_permits_with_last_byte_of_response() {
-        let memory = Arc::new(());
+        let memory_guard = Arc::new(());
         let mut outbox = Outbox::default();
         for text in ["abc", "de"] {
-            outbox.push(Response { bytes: text.as_bytes().into(), _permits: vec![Box::new(memory.clone())] });
+            outbox.push(Response {
+                bytes: text.as_bytes().into(),
+                _permits: vec![Box::new(memory_guard.clone())],
+            });
         }
         let mut slices = [IoSlice::new(&[]); 4];
         assert_eq!((outbox.remaining(), outbox.chunks_vectored(&mut slices)), (5, 2));
         assert_eq!([&*slices[0], &*slices[1]], [&b"abc"[..], b"de"]);
         outbox.advance(2);
-        assert_eq!((outbox.chunk(), Arc::strong_count(&memory)), (&b"c"[..], 3));
+        assert_eq!((outbox.chunk(), Arc::strong_count(&memory_guard)), (&b"c"[..], 3));
         outbox.advance(2);
-        assert_eq!((outbox.chunk(), Arc::strong_count(&memory)), (&b"e"[..], 2));
+        assert_eq!((outbox.chunk(), Arc::strong_count(&memory_guard)), (&b"e"[..], 2));
         outbox.advance(1);
         assert!(!outbox.is_flushed() && outbox.len() == 0);
         outbox.mark_flushed();

@@ -1,9 +1,9 @@
 //! Extracts a client's API key, or a proof of it, from SASL tokens. The key is the PLAIN or SCRAM password, or the
 //! OAUTHBEARER token. This module neither verifies nor stores it.
 
-use meridian_access::{Proof, Salt, ScramHash};
+use meridian_access::{Salt, ScramHash, ScramProof};
 
-use super::scram::Challenge;
+use super::scram::ScramChallenge;
 
 /// Supported SASL mechanisms.
 pub(super) const SASL_MECHANISMS: [&str; 4] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"];
@@ -14,28 +14,28 @@ enum ExpectedToken {
     Password,
     Bearer,
     ScramUser(ScramHash),
-    ScramProof(Challenge),
+    ScramProof(ScramChallenge),
 }
 
 /// Result of processing a SASL token.
 pub(super) enum TokenOutcome {
     /// The client sent its API key.
-    Key(String),
+    ApiKey(String),
     /// A challenge to send to the client, which replies with another token.
     Challenge(String),
     /// The client sent a SCRAM proof of its key.
-    Proof(Proof),
+    ScramProof(ScramProof),
 }
 
 /// State of a connection's SASL exchange.
 #[derive(Debug, Default)]
-pub(super) struct Handshake {
+pub(super) struct SaslHandshake {
     expected_token: Option<ExpectedToken>,
     /// After a version 0 handshake, tokens are sent without a request header.
     is_token_bare: bool,
 }
 
-impl Handshake {
+impl SaslHandshake {
     /// Starts an exchange. Returns `false` if the mechanism is not supported.
     pub fn select_mechanism(&mut self, mechanism: &str, version: i16) -> bool {
         self.is_token_bare = version == 0;
@@ -59,20 +59,22 @@ impl Handshake {
     /// # Errors
     /// A message for the client if the token is unexpected or malformed.
     pub fn handle_token(&mut self, token: &[u8]) -> Result<TokenOutcome, &'static str> {
-        let expected =
+        let expected_token =
             self.expected_token.take().ok_or("send a SaslHandshake request first to choose a mechanism")?;
         let token = std::str::from_utf8(token).map_err(|_| "the SASL token is not valid UTF-8")?;
-        match expected {
-            ExpectedToken::Password => parse_plain(token).map(TokenOutcome::Key),
-            ExpectedToken::Bearer => parse_bearer(token).map(TokenOutcome::Key),
+        match expected_token {
+            ExpectedToken::Password => parse_plain(token).map(TokenOutcome::ApiKey),
+            ExpectedToken::Bearer => parse_bearer(token).map(TokenOutcome::ApiKey),
             ExpectedToken::ScramUser(hash) => {
                 let nonce = format!("{:032x}", rand::random::<u128>());
-                let challenge = Challenge::new(hash, token, &nonce, Salt::for_principal)?;
+                let challenge = ScramChallenge::new(hash, token, &nonce, Salt::for_principal)?;
                 let server_first = challenge.server_first().to_owned();
                 self.expected_token = Some(ExpectedToken::ScramProof(challenge));
                 Ok(TokenOutcome::Challenge(server_first))
             }
-            ExpectedToken::ScramProof(challenge) => challenge.parse_proof(token).map(TokenOutcome::Proof),
+            ExpectedToken::ScramProof(challenge) => {
+                challenge.parse_proof(token).map(TokenOutcome::ScramProof)
+            }
         }
     }
 }
@@ -105,9 +107,9 @@ mod tests {
     use super::*;
 
     fn extract_key(mechanism: &str, token: &str) -> Result<String, &'static str> {
-        let mut handshake = Handshake::default();
+        let mut handshake = SaslHandshake::default();
         assert!(handshake.select_mechanism(mechanism, 1) && !handshake.awaits_bare_token());
-        let TokenOutcome::Key(key) = handshake.handle_token(token.as_bytes())? else {
+        let TokenOutcome::ApiKey(key) = handshake.handle_token(token.as_bytes())? else {
             panic!("expected a key after one token")
         };
         Ok(key)
@@ -137,7 +139,7 @@ mod tests {
 
     #[test]
     fn requires_handshake_first_and_version_0_sends_bare_tokens() {
-        let mut handshake = Handshake::default();
+        let mut handshake = SaslHandshake::default();
         assert!(handshake.handle_token(b"\0app\0mk_1").is_err());
         assert!(!handshake.select_mechanism("GSSAPI", 0) && !handshake.awaits_bare_token());
         assert!(handshake.select_mechanism("PLAIN", 0) && handshake.awaits_bare_token());

@@ -3,14 +3,14 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use meridian_access::{PrincipalName, Proof, SCRAM_ITERATIONS, Salt, ScramHash, Signature};
+use meridian_access::{PrincipalName, SCRAM_ITERATIONS, Salt, ScramHash, ScramProof, Signature};
 
 /// GS2 header of a client that uses neither channel binding nor an authorization id.
 const DEFAULT_GS2_HEADER: &str = "n,,";
 
 /// State of a SCRAM exchange after the server's first message.
 #[derive(Debug)]
-pub(super) struct Challenge {
+pub(super) struct ScramChallenge {
     hash: ScramHash,
     principal: PrincipalName,
     gs2_header: String,
@@ -21,7 +21,7 @@ pub(super) struct Challenge {
     server_first: String,
 }
 
-impl Challenge {
+impl ScramChallenge {
     /// Builds the challenge for a client's first message, `n,,n=USER,r=NONCE`. `nonce` must be random and contain no
     /// comma.
     ///
@@ -69,7 +69,7 @@ impl Challenge {
     ///
     /// # Errors
     /// A message for the client if its message is malformed or does not match this exchange.
-    pub fn parse_proof(self, message: &str) -> Result<Proof, &'static str> {
+    pub fn parse_proof(self, message: &str) -> Result<ScramProof, &'static str> {
         const MALFORMED_MESSAGE: &str = "invalid final SCRAM message: expected c=HEADER,r=NONCE,p=PROOF";
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(MALFORMED_MESSAGE)?;
         let mut attributes = without_proof.split(',');
@@ -82,11 +82,13 @@ impl Challenge {
             .iter()
             .any(|candidate| BASE64.encode(candidate) == header);
         if !header_matches || !nonce.ends_with(&self.nonce) {
-            return Err("invalid final SCRAM message: its header or nonce differs from the one used earlier in this login");
+            return Err(
+                "invalid final SCRAM message: its header or nonce differs from the one used earlier in this login",
+            );
         }
         let client_proof = BASE64.decode(proof).map_err(|_| MALFORMED_MESSAGE)?;
         let auth_message = format!("{},{},{without_proof}", self.client_first, self.server_first);
-        Ok(Proof { principal: self.principal, hash: self.hash, auth_message, client_proof })
+        Ok(ScramProof { principal: self.principal, hash: self.hash, auth_message, client_proof })
     }
 }
 
@@ -97,8 +99,9 @@ pub(super) fn server_final(signature: &Signature) -> String {
 
 /// Maps a SCRAM username to a principal. The error does not echo the name, in case it is an API key.
 fn parse_principal(user: &str) -> Result<PrincipalName, &'static str> {
-    let parsed = PrincipalName::new(user).or_else(|_| PrincipalName::new(format!("service:{user}")));
-    parsed.map_err(|_| {
+    let parsed_principal =
+        PrincipalName::new(user).or_else(|_| PrincipalName::new(format!("service:{user}")));
+    parsed_principal.map_err(|_| {
         "invalid SCRAM username: use the name of the API key's owner, such as service:billing (or just \
          billing) for a service account, or user:ada@example.com for a user"
     })
@@ -110,16 +113,20 @@ mod tests {
 
     use super::*;
 
-    fn start_exchange(message: &str) -> Result<Challenge, &'static str> {
-        Challenge::new(ScramHash::Sha512, message, "ours", Salt::for_principal)
+    fn start_exchange(message: &str) -> Result<ScramChallenge, &'static str> {
+        ScramChallenge::new(ScramHash::Sha512, message, "ours", Salt::for_principal)
     }
 
     #[test]
     fn matches_rfc_7677_example() {
         let salt = Salt(BASE64.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap().try_into().unwrap());
         let (client_nonce, server_nonce) = ("rOprNGfwEbeRWgbNEkqO", "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0");
-        let challenge =
-            Challenge::new(ScramHash::Sha256, &format!("n,,n=user,r={client_nonce}"), server_nonce, |_| salt);
+        let challenge = ScramChallenge::new(
+            ScramHash::Sha256,
+            &format!("n,,n=user,r={client_nonce}"),
+            server_nonce,
+            |_| salt,
+        );
         let challenge = challenge.unwrap();
         assert_eq!(
             challenge.server_first(),

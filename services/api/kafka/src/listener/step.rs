@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::auth::ConnectionAuth;
 use super::error::ConnectionError;
 use super::frames::Frame;
-use super::sasl::{Handshake, SASL_MECHANISMS, TokenOutcome};
+use super::sasl::{SASL_MECHANISMS, SaslHandshake, TokenOutcome};
 use super::scram;
 use crate::backend::{Backend, Caller};
 use crate::dispatch::Request;
@@ -57,20 +57,20 @@ impl<C: Caller> FrameAction<C> {
 /// If the frame is rejected and no response can carry the error.
 pub(super) fn step<B: Backend>(
     frame: Frame,
-    handshake: &mut Handshake,
+    handshake: &mut SaslHandshake,
     auth: &ConnectionAuth<B>,
 ) -> Result<FrameAction<B::Caller>, ConnectionError> {
-    let Frame { mut bytes, permit } = frame;
+    let Frame { mut bytes, memory_permit } = frame;
     if handshake.awaits_bare_token() {
-        let token = authenticate(&bytes, handshake, auth)?;
+        let server_token = authenticate(&bytes, handshake, auth)?;
         let mut token_frame = BytesMut::new();
         // The cast is safe: the token is about as long as the client's, which fitted in a frame.
-        token_frame.put_u32(token.len() as u32);
-        token_frame.put_slice(token.as_bytes());
+        token_frame.put_u32(server_token.len() as u32);
+        token_frame.put_slice(server_token.as_bytes());
         return Ok(FrameAction::Respond(token_frame));
     }
     let (key, version, correlation_id) =
-        header_prefix(&bytes).map_err(|_| ConnectionError::MalformedRequest)?;
+        read_header_prefix(&bytes).map_err(|_| ConnectionError::MalformedRequest)?;
     let Some(key) = versions::find_supported_api(key, version) else {
         if key != ApiKey::ApiVersions as i16 {
             return Err(ConnectionError::UnsupportedApi { key, version });
@@ -99,8 +99,8 @@ pub(super) fn step<B: Backend>(
             let sasl_request: SaslAuthenticateRequest = request.decode()?;
             let response = SaslAuthenticateResponse::default();
             let message = match authenticate(&sasl_request.auth_bytes, handshake, auth) {
-                Ok(token) => {
-                    let response = response.with_error_message(None).with_auth_bytes(token.into());
+                Ok(server_token) => {
+                    let response = response.with_error_message(None).with_auth_bytes(server_token.into());
                     return Ok(FrameAction::Respond(request.encode_response(&response)?));
                 }
                 Err(error) => error.message,
@@ -109,7 +109,7 @@ pub(super) fn step<B: Backend>(
             let response = response.with_error_message(Some(StrBytes::from_string(message)));
             Ok(FrameAction::Reject(request.encode_response(&response)?))
         }
-        _ => Ok(FrameAction::Dispatch { session: auth.session(client_id)?, request, permit }),
+        _ => Ok(FrameAction::Dispatch { session: auth.session(client_id)?, request, permit: memory_permit }),
     }
 }
 
@@ -117,19 +117,19 @@ pub(super) fn step<B: Backend>(
 /// completes authentication.
 fn authenticate<B: Backend>(
     token: &[u8],
-    handshake: &mut Handshake,
+    handshake: &mut SaslHandshake,
     auth: &ConnectionAuth<B>,
 ) -> Result<String, ApiError> {
     match handshake.handle_token(token).map_err(|reason| ApiError::new(Reason::Unauthenticated, reason))? {
-        TokenOutcome::Key(key) => auth.authenticate_key(key).map(|()| String::new()),
+        TokenOutcome::ApiKey(key) => auth.authenticate_key(key).map(|()| String::new()),
         TokenOutcome::Challenge(challenge) => Ok(challenge),
-        TokenOutcome::Proof(proof) => {
+        TokenOutcome::ScramProof(proof) => {
             auth.authenticate_scram(&proof).map(|signature| scram::server_final(&signature))
         }
     }
 }
 
 /// Reads the API key, version and correlation id at the start of every request.
-fn header_prefix(mut bytes: &[u8]) -> Result<(i16, i16, i32), TryGetError> {
+fn read_header_prefix(mut bytes: &[u8]) -> Result<(i16, i16, i32), TryGetError> {
     Ok((bytes.try_get_i16()?, bytes.try_get_i16()?, bytes.try_get_i32()?))
 }

@@ -14,7 +14,7 @@ use kafka_protocol::messages::{
     SaslHandshakeResponse, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
-use meridian_access::{Proof, Salt, ScramHash};
+use meridian_access::{Salt, ScramHash, ScramProof};
 use meridian_types::Offset;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::task::JoinHandle;
@@ -37,7 +37,7 @@ struct TestClient {
 impl TestClient {
     fn connect(backend: &FakeBackend) -> Self {
         let (io, server_io) = tokio::io::duplex(64 * 1024);
-        let peer = Peer { address: ([127, 0, 0, 1], 50_000).into(), certificate: None };
+        let peer = Peer { address: ([127, 0, 0, 1], 50_000).into(), certificate_identity: None };
         let incoming = futures::stream::iter([ready(Some((server_io, peer)))]);
         let shutdown = CancellationToken::new();
         let listener = tokio::spawn(serve(incoming, backend.clone(), SETTINGS, shutdown.clone()));
@@ -45,11 +45,11 @@ impl TestClient {
     }
 
     /// Sends a request without waiting for the response.
-    async fn send(&mut self, key: ApiKey, version: i16, correlation_id: i32, request: &impl Encodable) {
-        let header = RequestHeader::default().with_request_api_key(key as i16);
+    async fn send(&mut self, api_key: ApiKey, version: i16, correlation_id: i32, request: &impl Encodable) {
+        let header = RequestHeader::default().with_request_api_key(api_key as i16);
         let header = header.with_request_api_version(version).with_correlation_id(correlation_id);
         let mut bytes = BytesMut::new();
-        header.encode(&mut bytes, key.request_header_version(version)).unwrap();
+        header.encode(&mut bytes, api_key.request_header_version(version)).unwrap();
         request.encode(&mut bytes, version).unwrap();
         self.send_frame(&bytes).await;
     }
@@ -61,8 +61,8 @@ impl TestClient {
 
     /// Returns `None` if the connection was closed.
     async fn receive_frame(&mut self) -> Option<Bytes> {
-        let length = self.io.read_u32().await.ok()? as usize;
-        let mut bytes = vec![0; length];
+        let frame_length = self.io.read_u32().await.ok()? as usize;
+        let mut bytes = vec![0; frame_length];
         self.io.read_exact(&mut bytes).await.unwrap();
         Some(bytes.into())
     }
@@ -73,8 +73,8 @@ impl TestClient {
         Some((i32::from_be_bytes(bytes[..4].try_into().unwrap()), bytes.slice(4..)))
     }
 
-    async fn call<A: Decodable>(&mut self, key: ApiKey, version: i16, request: &impl Encodable) -> A {
-        self.send(key, version, 7, request).await;
+    async fn call<A: Decodable>(&mut self, api_key: ApiKey, version: i16, request: &impl Encodable) -> A {
+        self.send(api_key, version, 7, request).await;
         let (correlation_id, mut response) = self.receive().await.unwrap();
         assert_eq!(correlation_id, 7);
         A::decode(&mut response, version).unwrap()
@@ -150,9 +150,9 @@ fn scram_final(hash: ScramHash, challenge: &[u8], password: &str) -> String {
     let challenge = std::str::from_utf8(challenge).unwrap();
     let [nonce, salt, "i=4096"] = challenge.split(',').collect::<Vec<_>>()[..] else { panic!("{challenge}") };
     let salt = Salt(BASE64.decode(&salt[2..]).unwrap().try_into().unwrap());
-    let exchange = format!("{},{challenge},c=biws,{nonce}", &SCRAM_CLIENT_FIRST[3..]);
-    let proof = Proof::new("service:billing".parse().unwrap(), hash, exchange, password, salt);
-    format!("c=biws,{nonce},p={}", BASE64.encode(proof.client_proof))
+    let auth_message = format!("{},{challenge},c=biws,{nonce}", &SCRAM_CLIENT_FIRST[3..]);
+    let scram_proof = ScramProof::new("service:billing".parse().unwrap(), hash, auth_message, password, salt);
+    format!("c=biws,{nonce},p={}", BASE64.encode(scram_proof.client_proof))
 }
 
 #[tokio::test]
@@ -231,19 +231,19 @@ async fn revoking_key_closes_connections() {
     client.handshake("PLAIN", 1).await;
     client.authenticate(b"\0app\0mk_1").await;
     assert!(client.is_authenticated().await);
-    backend.revoke();
+    backend.revoke_key();
     assert!(!client.is_authenticated().await);
 }
 
 #[tokio::test]
 async fn oversized_length_closes_connection_before_buffering() {
-    for (key, length) in
+    for (api_key, frame_length) in
         [(ApiKey::Produce, 2_000_000), (ApiKey::Metadata, 5_000_000), (ApiKey::Metadata, u32::MAX)]
     {
         let mut client = TestClient::connect(&FakeBackend::default());
-        client.io.write_u32(length).await.unwrap();
-        client.io.write_i16(key as i16).await.unwrap();
-        assert!(client.receive().await.is_none(), "{length}");
+        client.io.write_u32(frame_length).await.unwrap();
+        client.io.write_i16(api_key as i16).await.unwrap();
+        assert!(client.receive().await.is_none(), "{frame_length}");
     }
 }
 
@@ -313,7 +313,7 @@ async fn stores_events_if_client_disconnects_immediately() {
     drop(client.io);
     client.listener.await.unwrap();
     let extents = backend.caller().extents(&stream, None).await.unwrap();
-    assert_eq!(extents[0].end, Offset(2));
+    assert_eq!(extents[0].end_offset, Offset(2));
 }
 
 #[tokio::test(start_paused = true)]

@@ -27,7 +27,7 @@ use meridian_types::{Clock as _, Lane, Offset, SystemClock};
 use meridian_wire::{ApiError, Reason};
 use tokio::task::coop::unconstrained;
 
-use crate::backend::{Caller, Direction, PublishRequest, PublishResult, StreamView, TopicRules};
+use crate::backend::{Caller, PublishRequest, PublishResult, QuotaDirection, StreamView, TopicRules};
 use crate::error_codes;
 use crate::session::Session;
 use crate::topic::internal;
@@ -70,16 +70,16 @@ pub(crate) async fn produce<C: Caller>(
     _version: i16,
     request: ProduceRequest,
 ) -> Option<ProduceResponse> {
-    handle(session.caller(), request).await
+    handle_produce(session.caller(), request).await
 }
 
-async fn handle<C: Caller>(caller: &C, request: ProduceRequest) -> Option<ProduceResponse> {
+async fn handle_produce<C: Caller>(caller: &C, request: ProduceRequest) -> Option<ProduceResponse> {
     let acks = request.acks;
     // The Java client abandons the request after the same timeout, so respond slightly earlier.
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
     let publish_timeout = (timeout * 9 / 10).max(MIN_PUBLISH_TIMEOUT);
     let mut topics = Vec::new();
-    let mut writes: Vec<MaybeDone<BoxFuture<'_, Result<PublishResult, ProduceError>>>> = Vec::new();
+    let mut partition_writes: Vec<MaybeDone<BoxFuture<'_, Result<PublishResult, ProduceError>>>> = Vec::new();
     for data in request.topic_data {
         let topic = writable_topic(caller, acks, &data.name);
         let mut partitions = Vec::new();
@@ -95,23 +95,24 @@ async fn handle<C: Caller>(caller: &C, request: ProduceRequest) -> Option<Produc
                     acks,
                 )
             });
-            writes.push(maybe_done(store_batches(caller, prepared_batches).boxed()));
+            partition_writes.push(maybe_done(store_batches(caller, prepared_batches).boxed()));
         }
         topics.push((data.name, partitions));
     }
     // Poll every write once here, because `join_all` may yield early. `unconstrained` stops tokio's task budget from
     // deferring writes late in a long list.
-    for outcome in &mut writes {
-        let _ = futures::poll!(unconstrained(outcome));
+    for write_outcome in &mut partition_writes {
+        let _ = futures::poll!(unconstrained(write_outcome));
     }
-    join_all(&mut writes).await;
-    let mut outcome = writes.iter_mut().filter_map(|outcome| Pin::new(outcome).take_output());
+    join_all(&mut partition_writes).await;
+    let mut write_outcome =
+        partition_writes.iter_mut().filter_map(|write_outcome| Pin::new(write_outcome).take_output());
     let responses = topics.into_iter().map(|(name, partitions)| {
-        let partitions = partitions.into_iter().zip(outcome.by_ref()).map(partition_response).collect();
+        let partitions = partitions.into_iter().zip(write_outcome.by_ref()).map(partition_response).collect();
         TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
     });
     let response = ProduceResponse::default().with_responses(responses.collect());
-    (acks != 0).then(|| response.with_throttle_time_ms(Direction::Produce.throttle_ms(caller)))
+    (acks != 0).then(|| response.with_throttle_time_ms(QuotaDirection::Produce.throttle_ms(caller)))
 }
 
 /// Looks up a topic and checks that clients can publish to it in this region.
@@ -134,7 +135,7 @@ fn writable_topic<C: Caller>(caller: &C, acks: i16, name: &str) -> Result<Topic,
         ));
     }
     if !topic.is_local() {
-        let (stream, region) = (&topic.stream().name, &topic.writer_index().region);
+        let (stream, region) = (&topic.stream().name, &topic.writer_region().region);
         let message = format!(
             "topic {name} is a read-only view of the events that region {region} publishes to stream \
              {stream}; publish to topic {stream}"
@@ -157,20 +158,22 @@ fn prepare_batches<C: Caller>(
         ProduceError::new(ResponseError::UnknownTopicOrPartition, message)
     })?;
     let mut batches = records::split_batches(records.unwrap_or_default())?;
-    // Do not decompress batches for a client that may not publish. The backend rejects it later.
+    // Skip the topic rules, which may decompress batches, if the client may not publish. The backend rejects those
+    // batches later.
     let stream = topic.stream();
-    if stream.rules != TopicRules::default() && caller.can_publish(lane.stream) {
-        let apply = |batch| rules::apply(stream.name.as_str(), stream.rules, batch, SystemClock.now());
-        batches = batches.into_iter().map(apply).collect::<Result<_, _>>()?;
+    if stream.topic_rules != TopicRules::default() && caller.can_publish(lane.stream) {
+        let apply_topic_rules =
+            |batch| rules::apply(stream.name.as_str(), stream.topic_rules, batch, SystemClock.now());
+        batches = batches.into_iter().map(apply_topic_rules).collect::<Result<_, _>>()?;
     }
-    let publish = |batch| PublishRequest {
+    let to_publish_request = |batch| PublishRequest {
         stream: topic.stream().clone(),
         partition: lane.partition,
         batch,
         timeout: publish_timeout,
-        require_regions: acks == ACKS_ALL,
+        require_min_regions: acks == ACKS_ALL,
     };
-    Ok(PartitionBatches { lane, batches: batches.into_iter().map(publish).collect() })
+    Ok(PartitionBatches { lane, batches: batches.into_iter().map(to_publish_request).collect() })
 }
 
 /// Stores a partition's batches and returns the result of the first one.
@@ -216,7 +219,7 @@ fn kafka_error(error: &ApiError, batch: &[u8]) -> ResponseError {
 
 async fn log_start_offset<C: Caller>(caller: &C, stream: &Arc<StreamView>, lane: Lane) -> Option<Offset> {
     let extents = caller.extents(stream, None).await.ok()?;
-    extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.start)
+    extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.start_offset)
 }
 
 fn partition_response(
@@ -229,7 +232,7 @@ fn partition_response(
     match result {
         // The start offset may be stale here. That is harmless, because producers use it only from error responses,
         // where it is exact.
-        Ok(PublishResult { base_offset, log_start: log_start_offset }) => {
+        Ok(PublishResult { base_offset, log_start_offset }) => {
             response.with_base_offset(base_offset.0 as i64).with_log_start_offset(log_start_offset.0 as i64)
         }
         Err(ProduceError { error, message, log_start_offset, invalid_event_indexes }) => response

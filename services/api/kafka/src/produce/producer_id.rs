@@ -14,10 +14,10 @@ pub(crate) async fn init_producer_id<C: Caller>(
     version: i16,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    handle(session.caller(), version, request).await
+    allocate_producer_id(session.caller(), version, request).await
 }
 
-pub(super) async fn handle<C: Caller>(
+pub(super) async fn allocate_producer_id<C: Caller>(
     caller: &C,
     version: i16,
     request: InitProducerIdRequest,

@@ -13,8 +13,8 @@ use crate::produce::ProduceError;
 pub(super) fn split_batches(mut records: Bytes) -> Result<Vec<Bytes>, ProduceError> {
     let mut batches = Vec::new();
     while !records.is_empty() || batches.is_empty() {
-        let length = first_batch_len(&records)?;
-        batches.push(records.split_to(length));
+        let batch_length = first_batch_len(&records)?;
+        batches.push(records.split_to(batch_length));
     }
     Ok(batches)
 }
@@ -64,10 +64,11 @@ mod tests {
         assert_eq!(split_error(&valid_batch[..10]), ResponseError::InvalidRecord);
         assert_eq!(split_error(&valid_batch[..valid_batch.len() - 1]), ResponseError::InvalidRecord);
         assert_eq!(split_error(&[&valid_batch[..], &[0][..]].concat()), ResponseError::InvalidRecord);
-        let mut bad_length = valid_batch.to_vec();
+        let mut bad_length_batch = valid_batch.to_vec();
         for length in [0, u32::MAX] {
-            bad_length[layout::BATCH_LENGTH..layout::LEADER_EPOCH].copy_from_slice(&length.to_be_bytes());
-            assert_eq!(split_error(&bad_length), ResponseError::InvalidRecord);
+            bad_length_batch[layout::BATCH_LENGTH..layout::LEADER_EPOCH]
+                .copy_from_slice(&length.to_be_bytes());
+            assert_eq!(split_error(&bad_length_batch), ResponseError::InvalidRecord);
         }
     }
 

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::backend::{ClusterInfo, Extent, ReadRequest, ReadResult, StreamNames, ViewKey};
+use crate::backend::{ClusterInfo, LaneOffsets, ReadRequest, ReadResult, StreamNames, StreamVisibilityKey};
 use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, batch};
 
 /// Builds a Produce request for some partitions of a topic.
@@ -26,12 +26,12 @@ async fn produce_outcomes<C: Caller>(
     caller: &C,
     request: ProduceRequest,
 ) -> Vec<(i32, Option<ResponseError>, i64)> {
-    let response = handle(caller, request).await.unwrap();
+    let response = handle_produce(caller, request).await.unwrap();
     let partitions = response.responses.into_iter().flat_map(|topic| topic.partition_responses);
-    let outcome = |partition: PartitionProduceResponse| {
+    let to_outcome = |partition: PartitionProduceResponse| {
         (partition.index, ResponseError::try_from_code(partition.error_code), partition.base_offset)
     };
-    partitions.map(outcome).collect()
+    partitions.map(to_outcome).collect()
 }
 
 #[tokio::test]
@@ -50,8 +50,8 @@ async fn returns_base_offset_per_partition() {
         [(2, None, 3)]
     );
 
-    let no_acks = produce_request("orders", vec![(2, batch(&["f"]))]).with_acks(0);
-    assert_eq!(handle(&caller, no_acks).await, None);
+    let no_acks_request = produce_request("orders", vec![(2, batch(&["f"]))]).with_acks(0);
+    assert_eq!(handle_produce(&caller, no_acks_request).await, None);
     assert_eq!(
         produce_outcomes(&caller, produce_request("orders", vec![(2, batch(&["g"]))])).await,
         [(2, None, 5)]
@@ -66,7 +66,7 @@ async fn returns_log_start_offset() {
     for log_start_offset in [0_i64, 2] {
         backend.trim(lane, Offset(log_start_offset.cast_unsigned()));
         let response =
-            handle(&backend.caller(), produce_request("orders", vec![(0, batch(&["a", "b"]))])).await;
+            handle_produce(&backend.caller(), produce_request("orders", vec![(0, batch(&["a", "b"]))])).await;
         assert_eq!(response.unwrap().responses[0].partition_responses[0].log_start_offset, log_start_offset);
     }
 }
@@ -85,7 +85,7 @@ async fn rejects_invalid_partitions_independently() {
 
     let single_batch = |topic| produce_request(topic, vec![(0, batch(&["d"]))]);
     assert_eq!(produce_outcomes(&caller, single_batch("clicks")).await, [(0, unknown_topic_error, -1)]);
-    let response = handle(&caller, single_batch("eu.orders")).await.unwrap();
+    let response = handle_produce(&caller, single_batch("eu.orders")).await.unwrap();
     let remote_topic_response = &response.responses[0].partition_responses[0];
     assert_eq!(remote_topic_response.error_code, ResponseError::InvalidTopicException.code());
     assert!(remote_topic_response.error_message.as_ref().unwrap().ends_with("publish to topic orders"));
@@ -94,20 +94,28 @@ async fn rejects_invalid_partitions_independently() {
         produce_outcomes(&caller, single_batch("__consumer_offsets")).await,
         [(0, internal_topic_error, -1)]
     );
-    let acks = Some(ResponseError::InvalidRequiredAcks);
-    assert_eq!(produce_outcomes(&caller, single_batch("orders").with_acks(2)).await, [(0, acks, -1)]);
+    let invalid_acks_error = Some(ResponseError::InvalidRequiredAcks);
+    assert_eq!(
+        produce_outcomes(&caller, single_batch("orders").with_acks(2)).await,
+        [(0, invalid_acks_error, -1)]
+    );
 }
 
 #[tokio::test]
 async fn compacted_topic_rejects_keyless_events() {
     let backend = FakeBackend::default();
     backend.create_stream("users", 1);
-    backend.compact("users");
-    let response =
-        handle(&backend.caller(), produce_request("users", vec![(0, batch(&["a", "b"]))])).await.unwrap();
+    backend.enable_compaction("users");
+    let response = handle_produce(&backend.caller(), produce_request("users", vec![(0, batch(&["a", "b"]))]))
+        .await
+        .unwrap();
     let rejection = &response.responses[0].partition_responses[0];
-    let indexes: Vec<i32> = rejection.record_errors.iter().map(|event| event.batch_index).collect();
-    assert_eq!((rejection.error_code, indexes), (ResponseError::InvalidRecord.code(), vec![0, 1]));
+    let invalid_event_indexes: Vec<i32> =
+        rejection.record_errors.iter().map(|event| event.batch_index).collect();
+    assert_eq!(
+        (rejection.error_code, invalid_event_indexes),
+        (ResponseError::InvalidRecord.code(), vec![0, 1])
+    );
 }
 
 /// A caller that records the partition of each publish, and blocks the publish until `gate` is closed.
@@ -115,7 +123,7 @@ async fn compacted_topic_rejects_keyless_events() {
 struct GatedCaller {
     inner: FakeCaller,
     published_partitions: Arc<Mutex<Vec<u32>>>,
-    gate: Arc<Semaphore>,
+    publish_gate: Arc<Semaphore>,
     reject_with: Option<Reason>,
 }
 
@@ -127,7 +135,7 @@ impl Caller for GatedCaller {
     async fn publish(&self, batch: PublishRequest) -> Result<PublishResult, ApiError> {
         self.published_partitions.lock().push(batch.partition.0);
         // The semaphore has no permits, so this returns only when it is closed.
-        let _ = self.gate.acquire().await;
+        let _ = self.publish_gate.acquire().await;
         match self.reject_with {
             Some(reason) => Err(ApiError::new(reason, "as the test says")),
             None => self.inner.publish(batch).await,
@@ -154,8 +162,8 @@ impl Caller for GatedCaller {
         self.inner.stream_names()
     }
 
-    fn view_key(&self) -> ViewKey {
-        self.inner.view_key()
+    fn visibility_key(&self) -> StreamVisibilityKey {
+        self.inner.visibility_key()
     }
 
     fn can_publish(&self, stream: meridian_types::StreamId) -> bool {
@@ -177,7 +185,7 @@ impl Caller for GatedCaller {
         &self,
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
-    ) -> Result<Vec<Extent>, ApiError> {
+    ) -> Result<Vec<LaneOffsets>, ApiError> {
         self.inner.extents(stream, since).await
     }
 
@@ -208,7 +216,7 @@ fn gated_caller(reject_with: Option<Reason>) -> GatedCaller {
     GatedCaller {
         inner: backend.caller(),
         published_partitions: Arc::default(),
-        gate: Arc::new(Semaphore::new(0)),
+        publish_gate: Arc::new(Semaphore::new(0)),
         reject_with,
     }
 }
@@ -217,10 +225,10 @@ fn gated_caller(reject_with: Option<Reason>) -> GatedCaller {
 async fn submits_all_batches_on_first_poll() {
     let caller = gated_caller(None);
     let batches = (0..200).map(|partition| (partition, batch(&["a"]))).collect();
-    let mut first_produce = Box::pin(handle(&caller, produce_request("orders", batches)));
+    let mut first_produce = Box::pin(handle_produce(&caller, produce_request("orders", batches)));
     assert!(futures::poll!(&mut first_produce).is_pending());
     assert_eq!(*caller.published_partitions.lock(), (0..200).collect::<Vec<_>>());
-    caller.gate.close();
+    caller.publish_gate.close();
     let second_produce = produce_outcomes(&caller, produce_request("orders", vec![(63, batch(&["b"]))]));
     let (first_produce, second_produce) = tokio::join!(first_produce, second_produce);
     assert_eq!(
@@ -234,8 +242,8 @@ async fn submits_all_batches_on_first_poll() {
 async fn expired_producer_gets_log_start_offset() {
     for (reason, log_start_offset) in [(Reason::ProducerExpired, 0), (Reason::OutOfSequence, -1)] {
         let caller = gated_caller(Some(reason));
-        caller.gate.close();
-        let response = handle(&caller, produce_request("orders", vec![(7, batch(&["a"]))])).await;
+        caller.publish_gate.close();
+        let response = handle_produce(&caller, produce_request("orders", vec![(7, batch(&["a"]))])).await;
         let partition = &response.unwrap().responses[0].partition_responses[0];
         let error = error_codes::error(&ApiError::new(reason, ""));
         assert_eq!((partition.error_code, partition.log_start_offset), (error.code(), log_start_offset));
@@ -244,16 +252,19 @@ async fn expired_producer_gets_log_start_offset() {
 
 #[test]
 fn too_few_regions_are_reported_as_too_few_replicas() {
-    let not_stored = ApiError::new(Reason::DurabilityUnavailable, "");
-    assert_eq!(kafka_error(&not_stored, &[]), ResponseError::NotEnoughReplicas);
-    assert_eq!(kafka_error(&not_stored.with("offset", 7), &[]), ResponseError::NotEnoughReplicasAfterAppend);
+    let durability_error = ApiError::new(Reason::DurabilityUnavailable, "");
+    assert_eq!(kafka_error(&durability_error, &[]), ResponseError::NotEnoughReplicas);
+    assert_eq!(
+        kafka_error(&durability_error.with("offset", 7), &[]),
+        ResponseError::NotEnoughReplicasAfterAppend
+    );
 }
 
 /// Sends InitProducerId and returns the error code, producer id and epoch.
 async fn init_producer(backend: &FakeBackend, transactional_id: Option<&'static str>) -> (i16, i64, i16) {
     let transactional_id = transactional_id.map(|id| TransactionalId(StrBytes::from_static_str(id)));
     let request = InitProducerIdRequest::default().with_transactional_id(transactional_id);
-    let response = producer_id::handle(&backend.caller(), 4, request).await;
+    let response = producer_id::allocate_producer_id(&backend.caller(), 4, request).await;
     (response.error_code, response.producer_id.0, response.producer_epoch)
 }
 

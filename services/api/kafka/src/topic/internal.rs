@@ -10,7 +10,7 @@ use meridian_types::{
 };
 use meridian_wire::ApiError;
 
-use crate::{Caller, Extent, ReadRequest, ReadResult, StreamView, TopicRules, WriterRegion};
+use crate::{Caller, LaneOffsets, ReadRequest, ReadResult, StreamView, TopicRules, WriterRegion};
 
 /// Name of the internal topic. A real stream with this name takes precedence.
 pub(crate) const TOPIC_NAME: &str = "__consumer_offsets";
@@ -34,10 +34,10 @@ pub(super) fn stream() -> Arc<StreamView> {
         Arc::new(StreamView {
             id: STREAM_ID,
             name,
-            partitions: 1,
+            partition_count: 1,
             writer_regions,
-            leaders: vec![None],
-            rules: TopicRules::default(),
+            partition_leaders: vec![None],
+            topic_rules: TopicRules::default(),
         })
     });
     Arc::clone(&STREAM)
@@ -51,17 +51,17 @@ pub(crate) async fn extents<C: Caller>(
     caller: &C,
     stream: &Arc<StreamView>,
     since: Option<Timestamp>,
-) -> Result<Vec<Extent>, ApiError> {
+) -> Result<Vec<LaneOffsets>, ApiError> {
     if stream.id != STREAM_ID {
         return caller.extents(stream, since).await;
     }
-    Ok(vec![Extent {
+    Ok(vec![LaneOffsets {
         lane: INTERNAL_LANE,
-        start: Offset::ZERO,
-        end: Offset::ZERO,
+        start_offset: Offset::ZERO,
+        end_offset: Offset::ZERO,
         stable_offset: Offset::ZERO,
         offset_at_time: None,
-        bytes: 0,
+        retained_bytes: 0,
     }])
 }
 
@@ -74,11 +74,11 @@ pub(crate) async fn read<C: Caller>(
         (0..requests.len()).filter(|index| requests[*index].lane == INTERNAL_LANE).collect();
     let mut results = caller.read(without_internal(requests)).await;
     for index in internal_indexes {
-        let (start, end, stable_offset) = (Offset::ZERO, Offset::ZERO, Offset::ZERO);
+        let (start_offset, end_offset, stable_offset) = (Offset::ZERO, Offset::ZERO, Offset::ZERO);
         let empty_result = ReadResult {
             batches: Vec::new(),
-            start,
-            end,
+            start_offset,
+            end_offset,
             stable_offset,
             aborted_offsets: Vec::new(),
             stalled_transactions: Vec::new(),
@@ -110,12 +110,16 @@ mod tests {
             origin: LOCAL_ORIGIN,
         };
         backend.append(orders, batch(&["a", "b"])).unwrap();
-        let request = |lane| ReadRequest { lane, from: Offset::ZERO, max_bytes: 1, read_committed: false };
+        let request =
+            |lane| ReadRequest { lane, from_offset: Offset::ZERO, max_bytes: 1, read_committed: false };
         let results =
             read(&backend.caller(), [INTERNAL_LANE, orders, INTERNAL_LANE].map(request).to_vec()).await;
-        assert_eq!(results.into_iter().map(|results| results.unwrap().end.0).collect::<Vec<_>>(), [0, 2, 0]);
+        assert_eq!(
+            results.into_iter().map(|results| results.unwrap().end_offset.0).collect::<Vec<_>>(),
+            [0, 2, 0]
+        );
         let extents = extents(&backend.caller(), &stream(), None).await.unwrap();
-        assert_eq!((extents.len(), extents[0].end), (1, Offset::ZERO));
+        assert_eq!((extents.len(), extents[0].end_offset), (1, Offset::ZERO));
     }
 
     #[tokio::test]

@@ -62,7 +62,7 @@ impl Topic {
     }
 
     /// Returns the region and origin that write the topic.
-    pub(crate) fn writer_index(&self) -> &WriterRegion {
+    pub(crate) fn writer_region(&self) -> &WriterRegion {
         &self.stream.writer_regions[self.writer_index]
     }
 
@@ -76,23 +76,23 @@ impl Topic {
         if self.writer_index == 0 {
             stream.to_string()
         } else {
-            remote_name(&self.writer_index().region, stream)
+            remote_name(&self.writer_region().region, stream)
         }
     }
 
     /// Returns the Kafka topic id. It changes when the region is restored or the stream is recreated.
     pub(crate) fn id(&self) -> Uuid {
         let stream = u128::from(self.stream.id.0) << 32;
-        // A closed incarnation gets another prefix, so that a client that cached a topic id before a restore does not
-        // mistake the closed lanes for the live topic.
-        let id_prefix = if self.writer_index().is_closed { CLOSED_ID_PREFIX } else { TOPIC_ID_PREFIX };
-        Uuid::from_u128((id_prefix << 96) | stream | u128::from(self.writer_index().origin.to_u32()))
+        // Lanes from before a region's restore get a different id prefix. Otherwise a client with a cached topic id
+        // would mistake them for the live topic.
+        let id_prefix = if self.writer_region().is_closed { CLOSED_ID_PREFIX } else { TOPIC_ID_PREFIX };
+        Uuid::from_u128((id_prefix << 96) | stream | u128::from(self.writer_region().origin.to_u32()))
     }
 
     /// Returns the leader epoch of all partitions, which is the region's incarnation. Elections within an incarnation
     /// lose no data, so clients need not see them.
     pub(crate) fn leader_epoch(&self) -> i32 {
-        i32::from(self.writer_index().origin.incarnation.0)
+        i32::from(self.writer_region().origin.incarnation.0)
     }
 
     /// Returns the error that makes a client with a different leader epoch refresh its metadata. -1 means that the
@@ -111,17 +111,17 @@ impl Topic {
     /// Returns the lane of a partition, or `None` if the partition does not exist.
     pub(crate) fn lane(&self, partition: i32) -> Option<Lane> {
         let partition =
-            u32::try_from(partition).ok().filter(|&partition| partition < self.stream.partitions)?;
+            u32::try_from(partition).ok().filter(|&partition| partition < self.stream.partition_count)?;
         Some(Lane {
             stream: self.stream.id,
             partition: Partition(partition),
-            origin: self.writer_index().origin,
+            origin: self.writer_region().origin,
         })
     }
 
     /// Length of the region prefix in the topic's name. If two topics have the same name, the shorter prefix wins.
     fn prefix_len(&self) -> usize {
-        if self.is_local() { 0 } else { self.writer_index().region.as_str().len() }
+        if self.is_local() { 0 } else { self.writer_region().region.as_str().len() }
     }
 }
 
@@ -143,17 +143,17 @@ pub(crate) fn parse_id(id: Uuid) -> Option<(StreamId, Origin)> {
 }
 
 /// Resolves a topic name, using `lookup` to find streams by name.
-pub(crate) fn resolve(name: &str, lookup: impl Fn(&str) -> Option<Arc<StreamView>>) -> Option<Topic> {
-    let remote = || {
+pub(crate) fn resolve(name: &str, find_stream: impl Fn(&str) -> Option<Arc<StreamView>>) -> Option<Topic> {
+    let find_remote_topic = || {
         name.match_indices('.').find_map(|(dot, _)| {
             let (region, stream) = (&name[..dot], &name[dot + 1..]);
-            Topic::find_writer(lookup(stream)?, |writer| writer.region.as_str() == region)
+            Topic::find_writer(find_stream(stream)?, |writer| writer.region.as_str() == region)
                 .filter(|topic| !topic.is_local())
         })
     };
-    lookup(name)
+    find_stream(name)
         .and_then(Topic::local)
-        .or_else(remote)
+        .or_else(find_remote_topic)
         .or_else(|| (name == internal::TOPIC_NAME).then(Topic::internal))
 }
 
@@ -213,10 +213,10 @@ mod tests {
         Arc::new(StreamView {
             id: StreamId(id),
             name: StreamName::new(name).unwrap(),
-            partitions: 4,
+            partition_count: 4,
             writer_regions: vec![writer(1, "us", 1), writer(3, "ap.east", 1), writer(2, "eu", 3)],
-            leaders: vec![None; 4],
-            rules: crate::TopicRules::default(),
+            partition_leaders: vec![None; 4],
+            topic_rules: crate::TopicRules::default(),
         })
     }
 
@@ -224,7 +224,7 @@ mod tests {
         let lookup = |name: &str| streams.iter().find(|stream| stream.name.as_str() == name).cloned();
         let topic = resolve(name, lookup)?;
         assert_eq!(topic.name(), name);
-        Some((topic.stream().id.0, topic.writer_index().region.to_string()))
+        Some((topic.stream().id.0, topic.writer_region().region.to_string()))
     }
 
     #[test]
@@ -251,7 +251,7 @@ mod tests {
         for (name, topic) in &all_topics {
             assert_eq!(
                 resolve_name(&streams, name),
-                Some((topic.stream().id.0, topic.writer_index().region.to_string()))
+                Some((topic.stream().id.0, topic.writer_region().region.to_string()))
             );
         }
     }
@@ -283,8 +283,8 @@ mod tests {
         let original_topic = Topic::local(stream(7, "orders")).unwrap();
         let mut restored_stream = StreamView::clone(original_topic.stream());
         restored_stream.writer_regions.extend(WriterRegion::closed(
-            &original_topic.writer_index().region,
-            original_topic.writer_index().origin,
+            &original_topic.writer_region().region,
+            original_topic.writer_region().origin,
         ));
         restored_stream.writer_regions[0].origin.incarnation = Incarnation(2);
         let closed_topic = topics_by_name(&[Arc::new(restored_stream)]).remove("us-v1.orders").unwrap();
@@ -301,7 +301,8 @@ mod tests {
             Lane { stream: StreamId(7), partition: Partition(3), origin: orders.writer_regions[2].origin };
         assert_eq!((topic.lane(3), topic.lane(4), topic.lane(-1)), (Some(lane), None, None));
         assert_eq!((topic.leader_epoch(), topic.is_local()), (3, false));
-        let codes = [-1, 2, 3, 4].map(|epoch| topic.epoch_error(epoch).map_or(0, |error| error.code()));
-        assert_eq!(codes, [0, 74, 0, 75]);
+        let epoch_error_codes =
+            [-1, 2, 3, 4].map(|epoch| topic.epoch_error(epoch).map_or(0, |error| error.code()));
+        assert_eq!(epoch_error_codes, [0, 74, 0, 75]);
     }
 }

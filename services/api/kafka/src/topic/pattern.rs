@@ -35,13 +35,13 @@ impl Pattern {
     ///
     /// # Errors
     /// [`PatternError`] if the pattern is invalid or too large.
-    pub fn new(text: &str) -> Result<Self, PatternError> {
-        if text.len() > MAX_PATTERN_BYTES {
+    pub fn new(pattern_text: &str) -> Result<Self, PatternError> {
+        if pattern_text.len() > MAX_PATTERN_BYTES {
             return Err(PatternError::TooLarge);
         }
         // Names are ASCII. Unicode mode must stay off: only test builds have the tables that it needs for `\w`, `\d` and `(?i)`.
         let syntax = syntax::Config::new().unicode(false).utf8(false);
-        let parsed_pattern = syntax::parse_with(&expand_quotes(text), &syntax);
+        let parsed_pattern = syntax::parse_with(&expand_quotes(pattern_text), &syntax);
         let parsed_pattern = parsed_pattern.map_err(|error| PatternError::Syntax(error.to_string()))?;
         let nfa = thompson::Config::new().utf8(false).which_captures(thompson::WhichCaptures::None);
         let nfa = thompson::Compiler::new()
@@ -58,14 +58,14 @@ impl Pattern {
 
     /// Whether the whole name matches.
     pub fn matches(&self, name: &str) -> bool {
-        let matched = self.0.try_search_fwd(&Input::new(name).anchored(Anchored::Yes));
-        matches!(matched, Ok(Some(end)) if end.offset() == name.len())
+        let search_result = self.0.try_search_fwd(&Input::new(name).anchored(Anchored::Yes));
+        matches!(search_result, Ok(Some(end)) if end.offset() == name.len())
     }
 }
 
 /// Rewrites `\Q…\E`, as produced by Java's `Pattern.quote`, to escapes that the parser supports.
-fn expand_quotes(text: &str) -> String {
-    let (mut expanded, mut remaining_text) = (String::with_capacity(text.len()), text);
+fn expand_quotes(pattern_text: &str) -> String {
+    let (mut expanded, mut remaining_text) = (String::with_capacity(pattern_text.len()), pattern_text);
     while let Some((before_backslash, escaped)) = remaining_text.split_once('\\') {
         expanded.push_str(before_backslash);
         if let Some(quoted) = escaped.strip_prefix('Q') {
@@ -92,7 +92,7 @@ mod tests {
         let documented_pattern = Pattern::new(r"^((us|eu)\.)?orders$").unwrap();
         assert!(documented_pattern.matches("orders") && documented_pattern.matches("eu.orders"));
         assert!(!documented_pattern.matches("test.orders") && !documented_pattern.matches("orders-dlq"));
-        for (text, expected) in [
+        for (pattern_text, expected) in [
             ("orders", &["orders"][..]),
             ("order", &[]),
             ("orders|orders-2", &["orders", "orders-2"]),
@@ -105,19 +105,19 @@ mod tests {
             (r"eu\Q.orders", &["eu.orders"]),
             (r"\\Q|orders", &["orders"]),
         ] {
-            let pattern = Pattern::new(text).unwrap();
-            let matched: Vec<&str> = names.into_iter().filter(|name| pattern.matches(name)).collect();
-            assert_eq!(matched, expected, "{text}");
+            let pattern = Pattern::new(pattern_text).unwrap();
+            let search_result: Vec<&str> = names.into_iter().filter(|name| pattern.matches(name)).collect();
+            assert_eq!(search_result, expected, "{pattern_text}");
         }
     }
 
     #[test]
     fn rejects_invalid_or_oversized_patterns() {
-        for text in ["(", "a)|(b", "*", "(?!a).*", r"(a)\1", "a\\", r"\pL+"] {
-            assert!(matches!(Pattern::new(text), Err(PatternError::Syntax(_))), "{text}");
+        for pattern_text in ["(", "a)|(b", "*", "(?!a).*", r"(a)\1", "a\\", r"\pL+"] {
+            assert!(matches!(Pattern::new(pattern_text), Err(PatternError::Syntax(_))), "{pattern_text}");
         }
-        for text in [".*a.{40}", "((a{1000}){1000}){1000}", &"a".repeat(MAX_PATTERN_BYTES + 1)] {
-            assert_eq!(Pattern::new(text).err(), Some(PatternError::TooLarge), "{text}");
+        for pattern_text in [".*a.{40}", "((a{1000}){1000}){1000}", &"a".repeat(MAX_PATTERN_BYTES + 1)] {
+            assert_eq!(Pattern::new(pattern_text).err(), Some(PatternError::TooLarge), "{pattern_text}");
         }
         let names: Vec<String> = (0..100).map(|number| format!("shop-{number}.orders.created")).collect();
         assert!(Pattern::new(&names.join("|")).unwrap().matches("shop-99.orders.created"));

@@ -15,7 +15,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::grants::{Acl, Filter, RESOURCE_TOPIC, acls_of, grants_for};
+use super::grants::{Acl, AclFilter, RESOURCE_TOPIC, acls_of, grants_for};
 use super::{TopicError, join_bounded, names};
 use crate::Caller;
 use crate::session::Session;
@@ -23,7 +23,7 @@ use crate::session::Session;
 /// Maximum number of ACLs per request. The meaning of one ACL can depend on all the others.
 const MAX_ACLS_PER_REQUEST: usize = 1000;
 
-/// Returns the caller's tenant. Grants name a tenant and ACLs do not, so ACLs apply to this one.
+/// Returns the caller's tenant. Kafka ACLs name no tenant, so they are mapped to grants in the caller's tenant.
 async fn caller_tenant<C: Caller>(caller: &C) -> Result<String, TopicError> {
     let identity = caller.call(v1::WhoAmIRequest {}).await?;
     if identity.tenant.is_empty() {
@@ -77,7 +77,7 @@ async fn describe<C: Caller>(
     request: &DescribeAclsRequest,
 ) -> Result<DescribeAclsResponse, TopicError> {
     let tenant = caller_tenant(caller).await?;
-    let filter = Filter::from(request);
+    let filter = AclFilter::from(request);
     let mut resources: BTreeMap<(i8, i8, String), Vec<AclDescription>> = BTreeMap::new();
     for acl in list_grants(caller, &tenant).await?.into_iter().flat_map(|(_, acls)| acls) {
         if !filter.matches(&acl) {
@@ -179,7 +179,7 @@ async fn delete_matching_grants<C: Caller>(
     filter: &DeleteAclsFilter,
 ) -> Result<Vec<DeleteAclsMatchingAcl>, TopicError> {
     let tenant = caller_tenant(caller).await?;
-    let filter = Filter::from(filter);
+    let filter = AclFilter::from(filter);
     let mut removed_acls = Vec::new();
     for (grant, acls) in list_grants(caller, &tenant).await? {
         if !acls.iter().any(|acl| filter.matches(acl)) {
@@ -272,7 +272,7 @@ mod tests {
         );
         assert_eq!(grants.lock().len(), 2);
 
-        let match_all = DescribeAclsRequest::default()
+        let match_all_request = DescribeAclsRequest::default()
             .with_resource_type_filter(1)
             .with_pattern_type_filter(1)
             .with_operation(1)
@@ -280,11 +280,13 @@ mod tests {
             .with_resource_name_filter(None)
             .with_principal_filter(None)
             .with_host_filter(None);
-        let described = describe(&caller, &match_all).await.unwrap();
-        (1..=3).for_each(|version| described.encode(&mut BytesMut::new(), version).unwrap());
-        let described =
-            described.resources.iter().map(|entry| (entry.resource_name.as_str(), entry.acls[0].operation));
-        assert_eq!(described.collect::<Vec<_>>(), [("orders", 3), ("other", 4)]);
+        let described_resources = describe(&caller, &match_all_request).await.unwrap();
+        (1..=3).for_each(|version| described_resources.encode(&mut BytesMut::new(), version).unwrap());
+        let described_resources = described_resources
+            .resources
+            .iter()
+            .map(|entry| (entry.resource_name.as_str(), entry.acls[0].operation));
+        assert_eq!(described_resources.collect::<Vec<_>>(), [("orders", 3), ("other", 4)]);
 
         let filter = DeleteAclsFilter::default()
             .with_resource_type_filter(RESOURCE_TOPIC)

@@ -34,7 +34,7 @@ use super::settings::{self, Configs, DEFAULT_PARTITIONS};
 use super::stream_catalog::{self, stream_ref};
 use super::{TopicError, find, join_bounded};
 use crate::session::Session;
-use crate::{Caller, ClusterInfo, Extent};
+use crate::{Caller, ClusterInfo, LaneOffsets};
 
 /// The DeleteRecords offset that deletes all records.
 const HIGH_WATERMARK: i64 = -1;
@@ -77,9 +77,9 @@ pub(super) async fn create_default_topic<C: Caller>(
     caller: &C,
     name: TopicName,
 ) -> Result<(), ResponseError> {
-    let requested =
+    let requested_topic =
         CreatableTopic::default().with_name(name).with_num_partitions(-1).with_replication_factor(-1);
-    match create_topic(caller, &requested, Some(DEFAULT_PROPAGATION_TIMEOUT_MS)).await {
+    match create_topic(caller, &requested_topic, Some(DEFAULT_PROPAGATION_TIMEOUT_MS)).await {
         Err(rejection) if rejection.error != ResponseError::TopicAlreadyExists => Err(rejection.error),
         _ => Ok(()),
     }
@@ -88,28 +88,28 @@ pub(super) async fn create_default_topic<C: Caller>(
 /// Creates a topic, or only validates the request if `timeout_ms` is `None`.
 async fn create_topic<C: Caller>(
     caller: &C,
-    requested: &CreatableTopic,
+    requested_topic: &CreatableTopic,
     timeout_ms: Option<u64>,
 ) -> Result<CreatableTopicResult, TopicError> {
-    let (cluster, name) = (caller.cluster_info(), requested.name.as_str());
+    let (cluster, name) = (caller.cluster_info(), requested_topic.name.as_str());
     StreamName::new(name)
         .map_err(|error| TopicError::new(ResponseError::InvalidTopicException, error.to_string()))?;
     match names::resolve(name, |stream| caller.cached_stream(stream)) {
-        Some(topic) if topic.is_local() => return Err(already_exists(name)),
+        Some(topic) if topic.is_local() => return Err(already_exists_error(name)),
         Some(topic) => {
             let rejection = TopicError::read_only(&topic, "choose another name");
             return Err(TopicError { error: ResponseError::TopicAlreadyExists, ..rejection });
         }
         None => {}
     }
-    let settings = stream_settings(requested, &cluster)?;
+    let settings = stream_settings(requested_topic, &cluster)?;
     let mut id = Uuid::nil();
     if let Some(timeout_ms) = timeout_ms {
         let (stream, settings) = (Some(stream_ref(name)), Some(settings.clone()));
         let request = v1::CreateStreamRequest { stream, settings, timeout_ms };
         let response = caller.call(request).await.map_err(TopicError::from_settings_error)?;
         if !response.created {
-            return Err(already_exists(name));
+            return Err(already_exists_error(name));
         }
         id = caller.stream(name).await.ok().and_then(Topic::local).map_or(id, |topic| topic.id());
     } else {
@@ -129,28 +129,31 @@ async fn create_topic<C: Caller>(
         .with_configs(Some(configs.collect())))
 }
 
-fn already_exists(name: &str) -> TopicError {
+fn already_exists_error(name: &str) -> TopicError {
     TopicError::new(ResponseError::TopicAlreadyExists, format!("topic {name} already exists"))
 }
 
 /// Converts a topic creation request to stream settings.
 fn stream_settings(
-    requested: &CreatableTopic,
+    requested_topic: &CreatableTopic,
     cluster: &ClusterInfo,
 ) -> Result<v1::StreamSettings, TopicError> {
-    let partitions = match (requested.num_partitions, requested.replication_factor) {
-        (-1, -1) if !requested.assignments.is_empty() => {
-            let indexes: HashSet<i32> =
-                requested.assignments.iter().map(|entry| entry.partition_index).collect();
-            let entries = i32::try_from(requested.assignments.len()).unwrap_or(i32::MAX);
-            if !(0..entries).all(|partition| indexes.contains(&partition)) {
+    let partitions = match (requested_topic.num_partitions, requested_topic.replication_factor) {
+        (-1, -1) if !requested_topic.assignments.is_empty() => {
+            let partition_indexes: HashSet<i32> =
+                requested_topic.assignments.iter().map(|entry| entry.partition_index).collect();
+            let assignment_count = i32::try_from(requested_topic.assignments.len()).unwrap_or(i32::MAX);
+            if !(0..assignment_count).all(|partition| partition_indexes.contains(&partition)) {
                 let message = "assign each partition exactly once, numbered consecutively from 0";
                 return Err(TopicError::new(ResponseError::InvalidReplicaAssignment, message));
             }
-            requested.assignments.iter().try_for_each(|entry| check_nodes(&entry.broker_ids, cluster))?;
-            entries
+            requested_topic
+                .assignments
+                .iter()
+                .try_for_each(|entry| check_nodes(&entry.broker_ids, cluster))?;
+            assignment_count
         }
-        _ if !requested.assignments.is_empty() => {
+        _ if !requested_topic.assignments.is_empty() => {
             let message = "the partition count and the replication factor must both be -1 when the request has an \
                  explicit assignment";
             return Err(TopicError::new(ResponseError::InvalidRequest, message));
@@ -168,8 +171,8 @@ fn stream_settings(
         ..v1::StreamSettings::default()
     };
     let mut configs = Configs::new();
-    let mut entries = requested.configs.iter();
-    entries
+    let mut assignment_count = requested_topic.configs.iter();
+    assignment_count
         .try_for_each(|entry| {
             settings::apply_config_change(&mut configs, &entry.name, settings::SET, entry.value.as_deref())
         })
@@ -180,18 +183,19 @@ fn stream_settings(
 
 /// Validates a partition count.
 fn check_partition_count(partitions: i32) -> Result<u32, TopicError> {
-    let count = u32::try_from(partitions).ok().filter(|count| (1..=limits::PARTITIONS).contains(count));
-    count.ok_or_else(|| {
+    let valid_count =
+        u32::try_from(partitions).ok().filter(|valid_count| (1..=limits::PARTITIONS).contains(valid_count));
+    valid_count.ok_or_else(|| {
         let message = format!("a topic must have 1 to {} partitions, not {partitions}", limits::PARTITIONS);
         TopicError::new(ResponseError::InvalidPartitions, message)
     })
 }
 
 /// Rejects an assignment that is empty, or names an unknown or duplicate broker.
-fn check_nodes(assigned: &[BrokerId], cluster: &ClusterInfo) -> Result<(), TopicError> {
+fn check_nodes(assigned_brokers: &[BrokerId], cluster: &ClusterInfo) -> Result<(), TopicError> {
     let reject = |message: String| Err(TopicError::new(ResponseError::InvalidReplicaAssignment, message));
     let mut seen_brokers = HashSet::new();
-    for id in assigned {
+    for id in assigned_brokers {
         if !cluster.brokers.iter().any(|broker| broker_id(broker.node) == *id) {
             return reject(format!("broker {} does not exist", id.0));
         }
@@ -199,7 +203,11 @@ fn check_nodes(assigned: &[BrokerId], cluster: &ClusterInfo) -> Result<(), Topic
             return reject(format!("a partition is assigned to broker {} twice", id.0));
         }
     }
-    if assigned.is_empty() { reject("a partition is not assigned to any broker".to_owned()) } else { Ok(()) }
+    if assigned_brokers.is_empty() {
+        reject("a partition is not assigned to any broker".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
 /// Handles CreatePartitions.
@@ -215,10 +223,10 @@ async fn add_partitions_to_all<C: Caller>(
     caller: &C,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
-    let outcome =
+    let add_outcome =
         request.topics.iter().map(|topic| add_partitions(caller, topic, request.validate_only)).collect();
-    let results = request.topics.iter().zip(join_bounded(outcome).await).map(|(topic, outcome)| {
-        let (error, message) = outcome
+    let results = request.topics.iter().zip(join_bounded(add_outcome).await).map(|(topic, add_outcome)| {
+        let (error, message) = add_outcome
             .map_or_else(|rejection| (rejection.controller_code(), rejection.into_message()), |()| (0, None));
         CreatePartitionsTopicResult::default()
             .with_name(topic.name.clone())
@@ -230,10 +238,10 @@ async fn add_partitions_to_all<C: Caller>(
 
 async fn add_partitions<C: Caller>(
     caller: &C,
-    requested: &CreatePartitionsTopic,
+    requested_topic: &CreatePartitionsTopic,
     validate_only: bool,
 ) -> Result<(), TopicError> {
-    let topic = find::by_name(caller, &requested.name).await?;
+    let topic = find::by_name(caller, &requested_topic.name).await?;
     if !topic.is_local() {
         return Err(TopicError::read_only(
             &topic,
@@ -242,7 +250,7 @@ async fn add_partitions<C: Caller>(
         ));
     }
     let (stream, mut settings) = stream_catalog::get_stream(caller, &topic).await?;
-    let (old_count, new_count) = (settings.partitions, check_partition_count(requested.count)?);
+    let (old_count, new_count) = (settings.partitions, check_partition_count(requested_topic.count)?);
     if new_count <= old_count {
         let message = format!(
             "topic {} already has {old_count} partitions; the partition count can only be increased",
@@ -250,7 +258,7 @@ async fn add_partitions<C: Caller>(
         );
         return Err(TopicError::new(ResponseError::InvalidPartitions, message));
     }
-    if let Some(assignments) = &requested.assignments {
+    if let Some(assignments) = &requested_topic.assignments {
         let added_partitions = (new_count - old_count) as usize;
         if assignments.len() != added_partitions {
             let message = format!(
@@ -287,13 +295,13 @@ async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> Dele
     let delete_result =
         join_bounded(topics.iter().map(|topic| delete_topic(caller, topic, timeout_ms)).collect()).await;
     let results =
-        topics.into_iter().zip(delete_result).map(|(requested, delete_result)| match delete_result {
+        topics.into_iter().zip(delete_result).map(|(requested_topic, delete_result)| match delete_result {
             Ok(topic) => DeletableTopicResult::default()
                 .with_name(Some(TopicName(StrBytes::from_string(topic.name()))))
                 .with_topic_id(topic.id()),
             Err(rejection) => DeletableTopicResult::default()
-                .with_name(requested.name)
-                .with_topic_id(requested.topic_id)
+                .with_name(requested_topic.name)
+                .with_topic_id(requested_topic.topic_id)
                 .with_error_code(rejection.controller_code())
                 .with_error_message(rejection.into_message()),
         });
@@ -302,15 +310,15 @@ async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> Dele
 
 async fn delete_topic<C: Caller>(
     caller: &C,
-    requested: &DeleteTopicState,
+    requested_topic: &DeleteTopicState,
     timeout_ms: u64,
 ) -> Result<Topic, TopicError> {
-    let topic = if requested.topic_id.is_nil() {
-        find::by_name(caller, requested.name.as_ref().map_or("", |name| name.as_str())).await?
+    let topic = if requested_topic.topic_id.is_nil() {
+        find::by_name(caller, requested_topic.name.as_ref().map_or("", |name| name.as_str())).await?
     } else {
         let unknown_id_error =
             || TopicError::new(ResponseError::UnknownTopicId, "the requested topic id does not exist");
-        find::by_id(caller, requested.topic_id).ok_or_else(unknown_id_error)?
+        find::by_id(caller, requested_topic.topic_id).ok_or_else(unknown_id_error)?
     };
     if !topic.is_local() {
         return Err(TopicError::read_only(
@@ -359,13 +367,16 @@ async fn trim_all<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> Delet
 /// Deletes records and returns each partition's new low watermark.
 async fn trim_topic<C: Caller>(
     caller: &C,
-    requested: &DeleteRecordsTopic,
+    requested_topic: &DeleteRecordsTopic,
 ) -> Result<Vec<Result<Offset, ResponseError>>, TopicError> {
-    let topic = find::by_name(caller, &requested.name).await?;
+    let topic = find::by_name(caller, &requested_topic.name).await?;
     if !topic.is_local() {
-        return Err(TopicError::read_only(&topic, "to delete records, connect to the region that published them"));
+        return Err(TopicError::read_only(
+            &topic,
+            "to delete records, connect to the region that published them",
+        ));
     }
-    if topic.stream().rules.is_compacted
+    if topic.stream().topic_rules.is_compacted
         && !settings::cleanup_policy(&stream_catalog::get_stream(caller, &topic).await?.1).delete
     {
         let message = format!(
@@ -376,19 +387,19 @@ async fn trim_topic<C: Caller>(
     }
     let extents = extents_by_lane(caller.extents(topic.stream(), None).await?);
     let mut trim_cursor = Cursor::start(topic.stream().id);
-    let low_watermarks = requested.partitions.iter().map(|entry| -> Result<Offset, ResponseError> {
+    let low_watermarks = requested_topic.partitions.iter().map(|entry| -> Result<Offset, ResponseError> {
         let lane = topic.lane(entry.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
-        let Extent { start, end, .. } = extent_of(lane, &extents)?;
-        let requested = if entry.offset == HIGH_WATERMARK {
-            Some(end)
+        let LaneOffsets { start_offset, end_offset, .. } = extent_of(lane, &extents)?;
+        let requested_topic = if entry.offset == HIGH_WATERMARK {
+            Some(end_offset)
         } else {
             u64::try_from(entry.offset).ok().map(Offset)
         };
-        let low_watermark = requested
-            .filter(|requested| *requested <= end)
+        let low_watermark = requested_topic
+            .filter(|requested_topic| *requested_topic <= end_offset)
             .ok_or(ResponseError::OffsetOutOfRange)?
-            .max(start);
-        if low_watermark > start {
+            .max(start_offset);
+        if low_watermark > start_offset {
             trim_cursor.set(lane.origin, lane.partition, low_watermark);
         }
         Ok(low_watermark)
@@ -469,17 +480,17 @@ mod tests {
             creatable_topic("a/b", 1, 1),
             creatable_topic("c", 1, 1).with_configs(vec![config("x", "1")]),
         ];
-        let send = async |topics: Vec<CreatableTopic>| {
+        let send_create = async |topics: Vec<CreatableTopic>| {
             let response =
                 create_all(&backend.caller(), CreateTopicsRequest::default().with_topics(topics)).await;
             (2..=7).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
             response.topics
         };
-        let create_result = send(topics).await;
+        let create_result = send_create(topics).await;
         assert_eq!(create_result.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 17, 40]);
         let topic = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
         assert_eq!((create_result[0].topic_id, create_result[0].num_partitions), (topic.id(), 2));
-        let duplicates = send(vec![orders(), creatable_topic("eu.orders", 1, 1)]).await;
+        let duplicates = send_create(vec![orders(), creatable_topic("eu.orders", 1, 1)]).await;
         assert_eq!(duplicates.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [36, 36]);
     }
 
@@ -502,11 +513,11 @@ mod tests {
             assert_eq!((request.stream_id, request.timeout_ms), (orders.id.0, 500));
             Ok(v1::DeleteStreamResponse::default())
         });
-        let local = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
+        let local_topic = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
         let by_id = |id| DeleteTopicState::default().with_topic_id(id);
         let by_name = |name| DeleteTopicState::default().with_name(Some(topic_name(name)));
         let topics =
-            vec![by_id(local.id()), by_name("eu.orders"), by_name("none"), by_id(Uuid::from_u128(7))];
+            vec![by_id(local_topic.id()), by_name("eu.orders"), by_name("none"), by_id(Uuid::from_u128(7))];
         let request = DeleteTopicsRequest::default().with_topics(topics).with_timeout_ms(500);
         let response = delete_all(&backend.caller(), request).await;
         response.encode(&mut BytesMut::new(), 6).unwrap();
@@ -530,7 +541,7 @@ mod tests {
                 origin: LOCAL_ORIGIN,
             };
             backend.append(lane, batch(&["a"])).unwrap();
-            backend.compact("users");
+            backend.enable_compaction("users");
             backend.on(move |_: v1::GetStreamRequest| {
                 let labels = [("kafka.cleanup.policy".to_owned(), policy.to_owned())].into();
                 let settings = Some(v1::StreamSettings { labels, ..Default::default() });

@@ -43,27 +43,31 @@ pub(crate) async fn describe_configs<C: Caller>(
 async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) -> DescribeConfigsResponse {
     let mut seen_resources = HashSet::new();
     request.resources.retain(|item| seen_resources.insert((item.resource_type, item.resource_name.clone())));
-    let lookup =
+    let config_lookup =
         join_bounded(request.resources.iter().map(|resource| read_configs(caller, resource)).collect()).await;
-    let results = request.resources.into_iter().zip(lookup).map(|(resource, lookup)| {
+    let results = request.resources.into_iter().zip(config_lookup).map(|(resource, config_lookup)| {
         let result = DescribeConfigsResult::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name);
-        let (configs, is_read_only) = match lookup {
-            Ok(lookup) => lookup,
+        let (configs, is_read_only) = match config_lookup {
+            Ok(config_lookup) => config_lookup,
             Err(rejection) => {
                 return result.with_error_code(rejection.code()).with_error_message(rejection.into_message());
             }
         };
         // An empty key list requests all keys, as a null list does.
-        let keys = resource.configuration_keys.filter(|keys| !keys.is_empty());
-        let is_requested =
-            |item: &ConfigEntry| keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *item.name));
-        let source = if resource.resource_type == RESOURCE_GROUP { SOURCE_GROUP } else { SOURCE_TOPIC };
+        let requested_keys = resource.configuration_keys.filter(|requested_keys| !requested_keys.is_empty());
+        let is_requested = |item: &ConfigEntry| {
+            requested_keys
+                .as_ref()
+                .is_none_or(|requested_keys| requested_keys.iter().any(|key| **key == *item.name))
+        };
+        let explicit_source =
+            if resource.resource_type == RESOURCE_GROUP { SOURCE_GROUP } else { SOURCE_TOPIC };
         let entries = configs.into_iter().filter(is_requested).map(|item| {
             let documentation =
                 request.include_documentation.then(|| StrBytes::from_static_str(item.documentation));
-            config_result(item, source, request.include_synonyms)
+            config_result(item, explicit_source, request.include_synonyms)
                 .with_read_only(is_read_only)
                 .with_documentation(documentation)
         });
@@ -78,17 +82,20 @@ pub(super) const fn config_source(config: &ConfigEntry) -> i8 {
 }
 
 fn config_result(config: ConfigEntry, set_source: i8, with_synonyms: bool) -> DescribeConfigsResourceResult {
-    let text = |value: &str| Some(StrBytes::from_string(value.to_owned()));
+    let to_str_bytes = |value: &str| Some(StrBytes::from_string(value.to_owned()));
     let name = StrBytes::from_static_str(config.name);
     let synonym = |value: &str, source| {
-        DescribeConfigsSynonym::default().with_name(name.clone()).with_value(text(value)).with_source(source)
+        DescribeConfigsSynonym::default()
+            .with_name(name.clone())
+            .with_value(to_str_bytes(value))
+            .with_source(source)
     };
     let explicit_synonym = config.is_set.then(|| synonym(&config.value, set_source));
     let default = config.default.as_deref().map(|default| synonym(default, SOURCE_DEFAULT));
     let synonyms = explicit_synonym.into_iter().chain(default).filter(|_| with_synonyms).collect();
     DescribeConfigsResourceResult::default()
         .with_name(name.clone())
-        .with_value(text(&config.value))
+        .with_value(to_str_bytes(&config.value))
         .with_config_source(if config.is_set { set_source } else { SOURCE_DEFAULT })
         .with_synonyms(synonyms)
         .with_config_type(config.kind as i8)
@@ -237,10 +244,10 @@ async fn alter_resource<C: Caller>(
     let previous_settings = settings.clone();
     let mut configs =
         if alteration.replace_all { Configs::new() } else { settings::read_topic_configs(&settings) };
-    let change = |(name, operation, value): &(StrBytes, i8, Option<StrBytes>)| {
+    let apply_change = |(name, operation, value): &(StrBytes, i8, Option<StrBytes>)| {
         settings::apply_config_change(&mut configs, name, *operation, value.as_deref())
     };
-    let change_result = alteration.changes.iter().try_for_each(change);
+    let change_result = alteration.changes.iter().try_for_each(apply_change);
     change_result
         .and_then(|()| {
             settings::write_topic_configs(&configs, &mut settings, replica_count(&caller.cluster_info()))
@@ -306,7 +313,7 @@ mod tests {
         (1..=4).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
         let errors = response.results.iter().map(|item| item.error_code);
         assert_eq!(errors.collect::<Vec<_>>(), [0, 0, 0, 42, 3, 42]);
-        let value = |index: usize, name: &str| {
+        let config_value = |index: usize, name: &str| {
             let item = response.results[index].configs.iter().find(|item| *item.name == *name).unwrap();
             (
                 item.value.as_deref().unwrap().to_owned(),
@@ -315,11 +322,14 @@ mod tests {
                 item.synonyms.len(),
             )
         };
-        assert_eq!(value(0, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, false, 2));
-        assert_eq!(value(0, "cleanup.policy"), ("delete".to_owned(), SOURCE_DEFAULT, false, 1));
-        assert_eq!(value(1, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, true, 2));
+        assert_eq!(config_value(0, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, false, 2));
+        assert_eq!(config_value(0, "cleanup.policy"), ("delete".to_owned(), SOURCE_DEFAULT, false, 1));
+        assert_eq!(config_value(1, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, true, 2));
         assert_eq!(response.results[1].configs.len(), 1);
-        assert_eq!(value(2, "auto.create.topics.enable"), ("false".to_owned(), SOURCE_DEFAULT, true, 1));
+        assert_eq!(
+            config_value(2, "auto.create.topics.enable"),
+            ("false".to_owned(), SOURCE_DEFAULT, true, 1)
+        );
     }
 
     #[tokio::test]
@@ -347,7 +357,7 @@ mod tests {
         let errors = alter_results.iter().map(|(_, error, message)| (*error, message.is_some()));
         let expected = [(0, false), (0, false), (0, false), (40, true), (29, true), (42, true)];
         assert_eq!(errors.collect::<Vec<_>>(), expected);
-        let updates = backend.calls().into_iter().filter(|path| path.ends_with("/UpdateStream"));
-        assert_eq!(updates.count(), 2);
+        let update_calls = backend.calls().into_iter().filter(|path| path.ends_with("/UpdateStream"));
+        assert_eq!(update_calls.count(), 2);
     }
 }

@@ -77,7 +77,7 @@ pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
         ROLE_OPERATIONS.iter().find(|(role, _)| *role == grant.role).map(|(_, operation)| *operation);
     let scope = grant.resource.strip_prefix(tenant).and_then(|resource| resource.strip_prefix('/'));
     let (Some(operation), Some(scope)) = (operation, scope) else { return Vec::new() };
-    let acl = |resource_type, pattern_type, name: &str| Acl {
+    let build_acl = |resource_type, pattern_type, name: &str| Acl {
         resource_type,
         pattern_type,
         name: name.to_owned(),
@@ -89,18 +89,20 @@ pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
             // A group that is named `*` must not appear as the wildcard.
             let id = group_ids::kafka_id_for(group);
             vec![
-                acl(RESOURCE_TOPIC, PATTERN_LITERAL, stream),
-                acl(RESOURCE_GROUP, PATTERN_LITERAL, if id == WILDCARD { group } else { id.as_str() }),
+                build_acl(RESOURCE_TOPIC, PATTERN_LITERAL, stream),
+                build_acl(RESOURCE_GROUP, PATTERN_LITERAL, if id == WILDCARD { group } else { id.as_str() }),
             ]
         }
-        (None, Some(prefix)) if !prefix.is_empty() => vec![acl(RESOURCE_TOPIC, PATTERN_PREFIXED, prefix)],
-        _ => vec![acl(RESOURCE_TOPIC, PATTERN_LITERAL, scope)],
+        (None, Some(prefix)) if !prefix.is_empty() => {
+            vec![build_acl(RESOURCE_TOPIC, PATTERN_PREFIXED, prefix)]
+        }
+        _ => vec![build_acl(RESOURCE_TOPIC, PATTERN_LITERAL, scope)],
     }
 }
 
 /// The ACL filter of a DescribeAcls or DeleteAcls request.
 #[derive(Clone, Debug)]
-pub(super) struct Filter {
+pub(super) struct AclFilter {
     resource_type: i8,
     name: Option<String>,
     pattern_type: i8,
@@ -112,7 +114,7 @@ pub(super) struct Filter {
 
 macro_rules! impl_filter_from {
     ($message:ty) => {
-        impl From<&$message> for Filter {
+        impl From<&$message> for AclFilter {
             fn from(message: &$message) -> Self {
                 Self {
                     resource_type: message.resource_type_filter,
@@ -130,7 +132,7 @@ macro_rules! impl_filter_from {
 impl_filter_from!(DescribeAclsRequest);
 impl_filter_from!(DeleteAclsFilter);
 
-impl Filter {
+impl AclFilter {
     pub(super) fn matches(&self, acl: &Acl) -> bool {
         let field_matches = |requested: i8, actual: i8| requested == ANY || requested == actual;
         let name_matches = |name: &String| match (self.pattern_type, acl.pattern_type) {
@@ -199,8 +201,8 @@ pub(super) fn grants_for(
             );
         }
         (RESOURCE_TOPIC, _) => {}
-        // A group ACL needs no grant of its own: a named group is part of its topics' grants, and any topic grant
-        // implies the wildcard group.
+        // A group ACL needs no grant of its own. A named group is included in the grants for the request's topics, and
+        // every topic grant already allows the wildcard group.
         (RESOURCE_GROUP, READ | DESCRIBE) if !topics.is_empty() || is_wildcard(acl) => return Ok(Vec::new()),
         (RESOURCE_GROUP, _) => {
             return invalid_request(
@@ -238,12 +240,12 @@ pub(super) fn grants_for(
         PATTERN_PREFIXED => vec![format!("{name}*")],
         _ => return invalid_request("the pattern type of an ACL must be LITERAL or PREFIXED"),
     };
-    let grant = |resources: String| v1::Grant {
+    let build_grant = |resources: String| v1::Grant {
         principal: principal.clone(),
         role: (*role).to_owned(),
         resource: format!("{tenant}/{resources}"),
     };
-    Ok(resources.into_iter().map(grant).collect())
+    Ok(resources.into_iter().map(build_grant).collect())
 }
 
 fn invalid_request<T>(message: &str) -> Result<T, TopicError> {
@@ -325,11 +327,11 @@ mod tests {
         let group = |name| acl(RESOURCE_GROUP, PATTERN_LITERAL, name, READ);
         let no_grants = ok_grants(&[]);
         let rejection: Result<Vec<String>, i16> = Err(42);
-        let group_consumer = ok_grants(&["consumer shop/orders@billing"]);
-        let viewer = ok_grants(&["viewer shop/orders"]);
+        let group_consumer_grants = ok_grants(&["consumer shop/orders@billing"]);
+        let viewer_grants = ok_grants(&["viewer shop/orders"]);
         assert_eq!(
             grants_of_request(&[topic(READ), topic(DESCRIBE), group("billing")]),
-            [group_consumer, viewer.clone(), no_grants.clone()]
+            [group_consumer_grants, viewer_grants.clone(), no_grants.clone()]
         );
         assert_eq!(
             grants_of_request(&[
@@ -338,7 +340,7 @@ mod tests {
                 topic(CREATE),
                 acl(RESOURCE_CLUSTER, PATTERN_LITERAL, "kafka-cluster", IDEMPOTENT_WRITE)
             ]),
-            [ok_grants(&["publisher shop/orders"]), viewer, no_grants.clone(), no_grants.clone()]
+            [ok_grants(&["publisher shop/orders"]), viewer_grants, no_grants.clone(), no_grants.clone()]
         );
         assert_eq!(
             grants_of_request(&[topic(READ), group("*")]),
@@ -355,10 +357,10 @@ mod tests {
             [rejection.clone(), rejection.clone()]
         );
         let deny_acl = topic(READ).with_permission_type(2);
-        let host_specific = topic(READ).with_host("10.0.0.1".into());
-        let any_user = topic(READ).with_principal("User:*".into());
+        let host_specific_acl = topic(READ).with_host("10.0.0.1".into());
+        let any_user_acl = topic(READ).with_principal("User:*".into());
         assert_eq!(
-            grants_of_request(&[deny_acl, host_specific, any_user]),
+            grants_of_request(&[deny_acl, host_specific_acl, any_user_acl]),
             [rejection.clone(), rejection.clone(), rejection]
         );
     }
@@ -393,7 +395,7 @@ mod tests {
         .iter()
         .flat_map(|grant| acls_of(grant, "shop"))
         .collect();
-        let match_all = DescribeAclsRequest::default()
+        let match_all_request = DescribeAclsRequest::default()
             .with_resource_type_filter(ANY)
             .with_pattern_type_filter(ANY)
             .with_resource_name_filter(None)
@@ -401,19 +403,29 @@ mod tests {
             .with_host_filter(None)
             .with_operation(ANY)
             .with_permission_type(ANY);
-        let matching = |requested: &DescribeAclsRequest| {
-            let filter = Filter::from(requested);
+        let matching_acls = |requested: &DescribeAclsRequest| {
+            let filter = AclFilter::from(requested);
             acls.iter().filter(|acl| filter.matches(acl)).map(|acl| acl.name.as_str()).collect::<Vec<_>>()
         };
-        assert_eq!(matching(&match_all), ["orders", "mail", "or", "*"]);
-        let topics = match_all
+        assert_eq!(matching_acls(&match_all_request), ["orders", "mail", "or", "*"]);
+        let topics = match_all_request
             .clone()
             .with_resource_type_filter(RESOURCE_TOPIC)
             .with_resource_name_filter(Some("orders".into()));
-        assert_eq!(matching(&topics), ["orders"]);
-        assert_eq!(matching(&topics.clone().with_pattern_type_filter(PATTERN_MATCH)), ["orders", "or", "*"]);
-        assert_eq!(matching(&match_all.clone().with_operation(WRITE)), ["or"]);
-        assert_eq!(matching(&match_all.clone().with_principal_filter(Some("service:mail".into()))), [""; 0]);
-        assert_eq!(matching(&match_all.with_principal_filter(Some("User:service:billing".into()))).len(), 4);
+        assert_eq!(matching_acls(&topics), ["orders"]);
+        assert_eq!(
+            matching_acls(&topics.clone().with_pattern_type_filter(PATTERN_MATCH)),
+            ["orders", "or", "*"]
+        );
+        assert_eq!(matching_acls(&match_all_request.clone().with_operation(WRITE)), ["or"]);
+        assert_eq!(
+            matching_acls(&match_all_request.clone().with_principal_filter(Some("service:mail".into()))),
+            [""; 0]
+        );
+        assert_eq!(
+            matching_acls(&match_all_request.with_principal_filter(Some("User:service:billing".into())))
+                .len(),
+            4
+        );
     }
 }

@@ -15,9 +15,9 @@ use crate::topic::internal::SHARE_STATE_STREAM;
 use crate::{Caller, group_ids};
 
 const OFFSET_RESET_CONFIG: &str = "share.auto.offset.reset";
-const LOCK_DURATION: &str = "share.record.lock.duration.ms";
-const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
-const ISOLATION_LEVEL: &str = "share.isolation.level";
+const LOCK_DURATION_CONFIG: &str = "share.record.lock.duration.ms";
+const DELIVERY_LIMIT_CONFIG: &str = "share.delivery.count.limit";
+const ISOLATION_LEVEL_CONFIG: &str = "share.isolation.level";
 /// The permission to change a queue.
 const CONSUME_PERMISSION: &str = "consume";
 /// The only supported offset reset policy for new queues.
@@ -41,21 +41,21 @@ pub(super) async fn describe<C: Caller>(caller: &C, id: &str) -> Result<Vec<Conf
             "A new share group starts at the earliest retained event.",
         ),
         (
-            ISOLATION_LEVEL,
+            ISOLATION_LEVEL_CONFIG,
             ConfigType::Text,
             READ_COMMITTED,
             None,
             "A share group receives only committed events.",
         ),
         (
-            LOCK_DURATION,
+            LOCK_DURATION_CONFIG,
             ConfigType::Int,
             "30000",
             queue.as_ref().map(|queue| queue.lease_ms),
             "Lease duration of the group's queues, in milliseconds.",
         ),
         (
-            DELIVERY_LIMIT,
+            DELIVERY_LIMIT_CONFIG,
             ConfigType::Int,
             "5",
             queue.as_ref().map(|queue| queue.max_tries.into()),
@@ -87,26 +87,26 @@ pub(super) async fn alter<C: Caller>(
     replace_all: bool,
     validate_only: bool,
 ) -> Result<(), TopicError> {
-    let invalid = |message| TopicError::new(ResponseError::InvalidConfig, message);
+    let invalid_config_error = |message| TopicError::new(ResponseError::InvalidConfig, message);
     let mut queue_changes = if replace_all {
         QueueChanges { lease_ms: Some(0), max_tries: Some(0) }
     } else {
         QueueChanges::default()
     };
     for (key, operation, value) in changes {
-        queue_changes.record(key, *operation, value.as_deref()).map_err(invalid)?;
+        queue_changes.record_change(key, *operation, value.as_deref()).map_err(invalid_config_error)?;
     }
     if queue_changes == QueueChanges::default() {
         return Ok(());
     }
     let name = group_ids::name_of(id)?;
     let mut queues = list_queue_settings(caller, name.as_str()).await?;
-    let preset = stored_preset(caller, &name).await?;
+    let preset_settings = stored_preset(caller, &name).await?;
     let sets_value =
         [queue_changes.lease_ms, queue_changes.max_tries].into_iter().flatten().any(|number| number > 0);
-    let needs_new_preset = queues.is_empty() && preset.is_none() && sets_value;
-    // A client that may not store a preset in the catalog can still store it as a placeholder queue, if it has a grant
-    // on `SHARE_STATE_STREAM`.
+    let needs_new_preset = queues.is_empty() && preset_settings.is_none() && sets_value;
+    // A client without permission to store the group's initial queue settings in the catalog can store them in a
+    // placeholder queue instead, if it has a grant on `SHARE_STATE_STREAM`.
     let may_use_placeholder = needs_new_preset && caller.cached_stream(SHARE_STATE_STREAM).is_some();
     if validate_only {
         for (stream, _) in &queues {
@@ -114,15 +114,15 @@ pub(super) async fn alter<C: Caller>(
         }
         if may_use_placeholder {
             check_permission(caller, CONSUME_PERMISSION, &format!("{SHARE_STATE_STREAM}@{name}")).await?;
-        } else if queues.is_empty() && (needs_new_preset || preset.is_some()) {
+        } else if queues.is_empty() && (needs_new_preset || preset_settings.is_some()) {
             check_permission(caller, CONSUME_PERMISSION, "*").await?;
         }
         return Ok(());
     }
-    if needs_new_preset || preset.is_some() {
-        let mut preset = preset.unwrap_or_default();
-        queue_changes.apply_to(&mut preset);
-        let result = store_preset(caller, &name, preset).await;
+    if needs_new_preset || preset_settings.is_some() {
+        let mut preset_settings = preset_settings.unwrap_or_default();
+        queue_changes.apply_to(&mut preset_settings);
+        let result = store_preset(caller, &name, preset_settings).await;
         let reason = result.as_ref().err().map(|error| error.reason);
         let (is_denied, has_old_nodes) =
             (reason == Some(Reason::PermissionDenied), reason == Some(Reason::CatalogRefused));
@@ -157,39 +157,42 @@ struct QueueChanges {
 }
 
 impl QueueChanges {
-    fn record(&mut self, key: &str, operation: i8, value: Option<&str>) -> Result<(), String> {
+    fn record_change(&mut self, config_key: &str, operation: i8, value: Option<&str>) -> Result<(), String> {
         let value = match operation {
-            SET => Some(value.ok_or_else(|| format!("{key} requires a value"))?.trim()),
+            SET => Some(value.ok_or_else(|| format!("{config_key} requires a value"))?.trim()),
             DELETE => None,
-            _ => return Err(format!("{key} is not a list: it can only be set or deleted")),
+            _ => return Err(format!("{config_key} is not a list: it can only be set or deleted")),
         };
         let number = |check: fn(u32, &str) -> Result<(), String>| match value.map(str::parse::<u32>) {
             None => Ok(Some(0)),
-            Some(Ok(number)) if number > 0 => check(number, key).map(|()| Some(number)),
-            Some(_) => Err(format!("{key} must be an integer above 0")),
+            Some(Ok(number)) if number > 0 => check(number, config_key).map(|()| Some(number)),
+            Some(_) => Err(format!("{config_key} must be an integer above 0")),
         };
-        match key {
-            LOCK_DURATION => self.lease_ms = number(|ms, key| check_lease(ms.into(), key))?,
-            DELIVERY_LIMIT => self.max_tries = number(check_tries)?,
+        match config_key {
+            LOCK_DURATION_CONFIG => {
+                self.lease_ms = number(|ms, config_key| check_lease(ms.into(), config_key))?
+            }
+            DELIVERY_LIMIT_CONFIG => self.max_tries = number(check_tries)?,
             OFFSET_RESET_CONFIG if value.is_none_or(|value| value.eq_ignore_ascii_case(EARLIEST)) => {}
             OFFSET_RESET_CONFIG => {
                 let advice = "kafka-share-groups --reset-offsets, or `meridian queue create --from`";
                 return Err(format!(
                     "a new share group always starts at the {EARLIEST} event. To start elsewhere, use \
                      {advice}. A queue created with `meridian queue create` ignores the share group's \
-                     settings, so also pass --max-tries (instead of {DELIVERY_LIMIT}) and --lease \
-                     (instead of {LOCK_DURATION})"
+                     settings, so also pass --max-tries (instead of {DELIVERY_LIMIT_CONFIG}) and --lease \
+                     (instead of {LOCK_DURATION_CONFIG})"
                 ));
             }
-            ISOLATION_LEVEL if value.is_none_or(|value| value.eq_ignore_ascii_case(READ_COMMITTED)) => {}
-            ISOLATION_LEVEL => {
+            ISOLATION_LEVEL_CONFIG
+                if value.is_none_or(|value| value.eq_ignore_ascii_case(READ_COMMITTED)) => {}
+            ISOLATION_LEVEL_CONFIG => {
                 return Err(format!(
-                    "{key} is always {READ_COMMITTED}; use a consumer group to read uncommitted events"
+                    "{config_key} is always {READ_COMMITTED}; use a consumer group to read uncommitted events"
                 ));
             }
             _ => {
                 return Err(format!(
-                    "cannot set {key} on a group: only {LOCK_DURATION} and {DELIVERY_LIMIT} can be set"
+                    "cannot set {config_key} on a group: only {LOCK_DURATION_CONFIG} and {DELIVERY_LIMIT_CONFIG} can be set"
                 ));
             }
         }
@@ -228,7 +231,7 @@ mod tests {
                 let allowed = request.permission == "consume" && request.resource == granted_resource;
                 Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
             });
-            let changes = [(LOCK_DURATION.into(), SET, Some("15000".into()))];
+            let changes = [(LOCK_DURATION_CONFIG.into(), SET, Some("15000".into()))];
             let result = alter(&backend.caller(), "mails", &changes, false, true).await;
             assert_eq!(result.is_ok(), is_allowed, "{granted_resource}");
         }
@@ -249,7 +252,7 @@ mod tests {
                 }
                 Ok(v1::PutShareGroupSettingsResponse { changed: true })
             });
-            let changes = [(LOCK_DURATION.into(), SET, Some("15000".into()))];
+            let changes = [(LOCK_DURATION_CONFIG.into(), SET, Some("15000".into()))];
             alter(&backend.caller(), "mails", &changes, false, false).await.unwrap();
             assert_eq!(backend.calls().iter().any(|path| path.ends_with("/PutQueue")), has_old_nodes);
         }
@@ -258,26 +261,26 @@ mod tests {
     #[test]
     fn accepts_only_supported_queue_settings() {
         let mut queue_changes = QueueChanges::default();
-        let invalid = [
+        let invalid_config_error = [
             (OFFSET_RESET_CONFIG, "latest"),
-            (LOCK_DURATION, "0"),
-            (LOCK_DURATION, "999"),
-            (DELIVERY_LIMIT, "1001"),
-            (DELIVERY_LIMIT, "many"),
-            (ISOLATION_LEVEL, "read_uncommitted"),
+            (LOCK_DURATION_CONFIG, "0"),
+            (LOCK_DURATION_CONFIG, "999"),
+            (DELIVERY_LIMIT_CONFIG, "1001"),
+            (DELIVERY_LIMIT_CONFIG, "many"),
+            (ISOLATION_LEVEL_CONFIG, "read_uncommitted"),
             ("other", "x"),
         ];
-        for (key, value) in invalid {
-            assert!(queue_changes.record(key, SET, Some(value)).is_err(), "{key}");
+        for (key, value) in invalid_config_error {
+            assert!(queue_changes.record_change(key, SET, Some(value)).is_err(), "{key}");
         }
-        for (key, value) in [(OFFSET_RESET_CONFIG, "earliest"), (ISOLATION_LEVEL, "read_committed")] {
+        for (key, value) in [(OFFSET_RESET_CONFIG, "earliest"), (ISOLATION_LEVEL_CONFIG, "read_committed")] {
             assert_eq!(
-                (queue_changes.record(key, SET, Some(value)), &queue_changes),
+                (queue_changes.record_change(key, SET, Some(value)), &queue_changes),
                 (Ok(()), &QueueChanges::default())
             );
         }
-        queue_changes.record(LOCK_DURATION, SET, Some("15000")).unwrap();
-        queue_changes.record(DELIVERY_LIMIT, DELETE, None).unwrap();
+        queue_changes.record_change(LOCK_DURATION_CONFIG, SET, Some("15000")).unwrap();
+        queue_changes.record_change(DELIVERY_LIMIT_CONFIG, DELETE, None).unwrap();
         let mut settings = v1::QueueSettings { max_tries: 9, delay_ms: 7, ..Default::default() };
         queue_changes.apply_to(&mut settings);
         assert_eq!((settings.lease_ms, settings.max_tries, settings.delay_ms), (15_000, 0, 7));
@@ -285,7 +288,8 @@ mod tests {
 
     #[test]
     fn offset_reset_error_names_queue_create_flags() {
-        let message = QueueChanges::default().record(OFFSET_RESET_CONFIG, SET, Some("latest")).unwrap_err();
+        let message =
+            QueueChanges::default().record_change(OFFSET_RESET_CONFIG, SET, Some("latest")).unwrap_err();
         for part in ["queue create --from", "--max-tries for share.delivery", "--lease for share.record"] {
             assert!(message.contains(part), "{message}");
         }

@@ -32,12 +32,12 @@ pub(crate) async fn describe_log_dirs<C: Caller>(
 
 async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
     let (cluster, visible_topics) = (caller.cluster_info(), names::topics_by_name(&caller.streams()));
-    let mut lookups = Vec::new();
+    let mut size_lookups = Vec::new();
     match request.topics {
         None => {
             for topic in visible_topics.values() {
-                let partitions = (0..topic.stream().partitions.cast_signed()).collect();
-                lookups.push(partition_sizes(caller, &cluster, topic, partitions));
+                let partitions = (0..topic.stream().partition_count.cast_signed()).collect();
+                size_lookups.push(partition_sizes(caller, &cluster, topic, partitions));
             }
         }
         Some(requested_topics) => {
@@ -46,12 +46,12 @@ async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> Des
                 if let Some(topic) =
                     visible_topics.get(entry.topic.as_str()).filter(|topic| seen_topic_ids.insert(topic.id()))
                 {
-                    lookups.push(partition_sizes(caller, &cluster, topic, entry.partitions));
+                    size_lookups.push(partition_sizes(caller, &cluster, topic, entry.partitions));
                 }
             }
         }
     }
-    let mut topics = join_bounded(lookups).await;
+    let mut topics = join_bounded(size_lookups).await;
     topics.retain(|topic| !topic.partitions.is_empty());
     let dir = DescribeLogDirsResult::default().with_log_dir(StrBytes::from_static_str(LOG_DIR));
     DescribeLogDirsResponse::default().with_results(vec![dir.with_topics(topics)])
@@ -71,7 +71,7 @@ async fn partition_sizes<C: Caller>(
         let is_local =
             replica_nodes(topic, extent.lane.partition.0, cluster).contains(&broker_id(cluster.local_node));
         let partition = DescribeLogDirsPartition::default().with_partition_index(index);
-        is_local.then(|| partition.with_partition_size(extent.bytes.cast_signed()))
+        is_local.then(|| partition.with_partition_size(extent.retained_bytes.cast_signed()))
     });
     DescribeLogDirsTopic::default()
         .with_name(TopicName(StrBytes::from_string(topic.name())))
@@ -101,25 +101,25 @@ mod tests {
             let response =
                 describe(&backend.caller(), DescribeLogDirsRequest::default().with_topics(topics)).await;
             (1..=4).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
-            let mut rows = Vec::new();
+            let mut size_lines = Vec::new();
             for topic in &response.results[0].topics {
-                let row = |entry: &DescribeLogDirsPartition| {
+                let format_size = |entry: &DescribeLogDirsPartition| {
                     format!("{}-{} {}", topic.name.as_str(), entry.partition_index, entry.partition_size)
                 };
-                rows.extend(topic.partitions.iter().map(row));
+                size_lines.extend(topic.partitions.iter().map(format_size));
             }
-            rows
+            size_lines
         };
-        let non_empty_row = format!("orders-1 {}", batch(&["a"]).len());
+        let non_empty_line = format!("orders-1 {}", batch(&["a"]).len());
         assert_eq!(
             list_sizes(None).await,
-            ["eu.orders-0 0", "eu.orders-1 0", "orders-0 0", non_empty_row.as_str()]
+            ["eu.orders-0 0", "eu.orders-1 0", "orders-0 0", non_empty_line.as_str()]
         );
         let requested_topics = ["orders", "none"].map(|name| {
             DescribableLogDirTopic::default()
                 .with_topic(TopicName(StrBytes::from_static_str(name)))
                 .with_partitions(vec![1, 2])
         });
-        assert_eq!(list_sizes(Some(requested_topics.to_vec())).await, [non_empty_row]);
+        assert_eq!(list_sizes(Some(requested_topics.to_vec())).await, [non_empty_line]);
     }
 }

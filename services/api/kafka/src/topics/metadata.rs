@@ -47,9 +47,9 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
     let permissions = Permissions::load(caller, request.include_topic_authorized_operations).await;
     // In version 0, an empty list requests all topics. In later versions null does, and an empty list requests only
     // the brokers.
-    let wants_all = request.topics.as_ref().is_none_or(|topics| version == 0 && topics.is_empty());
+    let wants_all_topics = request.topics.as_ref().is_none_or(|topics| version == 0 && topics.is_empty());
     let mut topics = Vec::new();
-    if wants_all {
+    if wants_all_topics {
         for topic in names::listed_topics(&caller.streams()).values() {
             topics.push(
                 topic_metadata(topic, &cluster)
@@ -57,22 +57,25 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
             );
         }
     } else {
-        let mut requested = request.topics.unwrap_or_default();
+        let mut requested_topics = request.topics.unwrap_or_default();
         let mut seen_topics = HashSet::new();
-        requested.retain(|topic| seen_topics.insert((topic.topic_id, topic.name.clone())));
+        requested_topics.retain(|topic| seen_topics.insert((topic.topic_id, topic.name.clone())));
         let auto_create = cluster.auto_create_topics && request.allow_auto_topic_creation;
         let lookup_result = join_bounded(
-            requested.iter().map(|topic| find_or_create(caller, topic, auto_create, &cluster)).collect(),
+            requested_topics
+                .iter()
+                .map(|topic| find_or_create(caller, topic, auto_create, &cluster))
+                .collect(),
         )
         .await;
-        for (requested, lookup_result) in requested.into_iter().zip(lookup_result) {
+        for (requested_topics, lookup_result) in requested_topics.into_iter().zip(lookup_result) {
             topics.push(match lookup_result {
                 Ok(topic) => topic_metadata(&topic, &cluster)
                     .with_topic_authorized_operations(permissions.topic_operations(&topic).await),
                 Err(error) => MetadataResponseTopic::default()
                     .with_error_code(error.code())
-                    .with_name(requested.name)
-                    .with_topic_id(requested.topic_id),
+                    .with_name(requested_topics.name)
+                    .with_topic_id(requested_topics.topic_id),
             });
         }
     }
@@ -162,7 +165,7 @@ fn error_and_leader(nodes: &[BrokerId]) -> (i16, BrokerId) {
 }
 
 fn topic_metadata(topic: &Topic, cluster: &ClusterInfo) -> MetadataResponseTopic {
-    let partitions = (0..topic.stream().partitions).map(|partition| {
+    let partitions = (0..topic.stream().partition_count).map(|partition| {
         let nodes = replica_nodes(topic, partition, cluster);
         let (error, leader) = error_and_leader(&nodes);
         MetadataResponsePartition::default()
@@ -241,30 +244,32 @@ async fn describe_page<C: Caller>(
         Some(cursor) => (cursor.topic_name.to_string(), cursor.partition_index.max(0).cast_unsigned()),
         None => (String::new(), 0),
     };
-    let mut names: BTreeSet<String> = request.topics.iter().map(|topic| topic.name.to_string()).collect();
-    if names.is_empty() {
-        names = names::listed_topics(&caller.streams()).into_keys().collect();
+    let mut topic_names: BTreeSet<String> =
+        request.topics.iter().map(|topic| topic.name.to_string()).collect();
+    if topic_names.is_empty() {
+        topic_names = names::listed_topics(&caller.streams()).into_keys().collect();
     }
     let mut partitions_left = request.response_partition_limit.clamp(1, MAX_PAGE_PARTITIONS).cast_unsigned();
     let mut response = DescribeTopicPartitionsResponse::default();
-    for name in names.range(first_topic.clone()..) {
+    for name in topic_names.range(first_topic.clone()..) {
         if *name != first_topic {
             first_partition = 0;
         }
         if partitions_left == 0 {
             return response.with_next_cursor(Some(page_cursor(name, first_partition)));
         }
-        let entry = DescribeTopicPartitionsResponseTopic::default().with_name(Some(topic_name(name)));
+        let topic_entry = DescribeTopicPartitionsResponseTopic::default().with_name(Some(topic_name(name)));
         let topic = match find::by_name(caller, name).await {
             Ok(topic) => topic,
             Err(error) => {
-                response.topics.push(entry.with_error_code(error_codes::code(&error)));
+                response.topics.push(topic_entry.with_error_code(error_codes::code(&error)));
                 continue;
             }
         };
-        let end_partition = topic.stream().partitions.min(first_partition.saturating_add(partitions_left));
+        let end_partition =
+            topic.stream().partition_count.min(first_partition.saturating_add(partitions_left));
         partitions_left -= end_partition.saturating_sub(first_partition);
-        let entry = entry
+        let topic_entry = topic_entry
             .with_topic_id(topic.id())
             .with_is_internal(topic.is_hidden())
             .with_topic_authorized_operations(permissions.topic_operations(&topic).await)
@@ -273,8 +278,8 @@ async fn describe_page<C: Caller>(
                     .map(|partition| partition_description(&topic, partition, &cluster))
                     .collect(),
             );
-        response.topics.push(entry);
-        if end_partition < topic.stream().partitions {
+        response.topics.push(topic_entry);
+        if end_partition < topic.stream().partition_count {
             return response.with_next_cursor(Some(page_cursor(name, end_partition)));
         }
     }
@@ -343,9 +348,9 @@ mod tests {
             let all_topics = ["__consumer_offsets 0", "eu.orders 0", "orders 0"];
             let no_topics: [&str; 0] = [];
             assert_eq!(topic_summaries(&backend, version, None).await, all_topics);
-            let for_empty_list = topic_summaries(&backend, version, Some(Vec::new())).await;
+            let empty_list_summaries = topic_summaries(&backend, version, Some(Vec::new())).await;
             assert_eq!(
-                for_empty_list,
+                empty_list_summaries,
                 if version == 0 { &all_topics[..] } else { &no_topics[..] },
                 "{version}"
             );
@@ -389,8 +394,8 @@ mod tests {
     async fn finds_topic_by_id() {
         let backend = FakeBackend::default();
         let topic = Topic::for_origin(backend.create_stream("orders", 3), REMOTE_ORIGIN).unwrap();
-        let ids = [topic.id(), Uuid::from_u128(7)];
-        let requested = ids.map(|id| MetadataRequestTopic::default().with_topic_id(id).with_name(None));
+        let topic_ids = [topic.id(), Uuid::from_u128(7)];
+        let requested = topic_ids.map(|id| MetadataRequestTopic::default().with_topic_id(id).with_name(None));
         let request = MetadataRequest::default().with_topics(Some(requested.to_vec()));
         let response = build_metadata(&backend.caller(), 12, request).await;
         response.encode(&mut BytesMut::new(), 12).unwrap();
@@ -401,7 +406,7 @@ mod tests {
         );
         assert_eq!(
             (unknown_topic.name.clone(), unknown_topic.topic_id, unknown_topic.error_code),
-            (None, ids[1], 100)
+            (None, topic_ids[1], 100)
         );
     }
 

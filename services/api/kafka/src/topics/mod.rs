@@ -55,7 +55,7 @@ impl TopicError {
         if topic.is_internal() {
             return Self::new(ResponseError::TopicAuthorizationFailed, internal::READ_ONLY_MESSAGE);
         }
-        let (name, region, stream) = (topic.name(), &topic.writer_index().region, &topic.stream().name);
+        let (name, region, stream) = (topic.name(), &topic.writer_region().region, &topic.stream().name);
         let message = format!(
             "topic {name} is a read-only view of the events that region {region} publishes to stream \
          {stream}; {advice}"

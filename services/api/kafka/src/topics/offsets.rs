@@ -23,7 +23,7 @@ use super::names::Topic;
 use super::{find, internal, join_bounded, time_lookup};
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
-use crate::{Caller, Extent, error_codes};
+use crate::{Caller, LaneOffsets, error_codes};
 
 /// Special timestamp values in ListOffsets requests.
 const LATEST_TIMESTAMP: i64 = -1;
@@ -49,26 +49,26 @@ pub(crate) async fn list_offsets<C: Caller>(
 
 async fn build_response<C: Caller>(
     caller: &C,
-    notices: &GapNotices,
+    gap_notices: &GapNotices,
     version: i16,
     request: ListOffsetsRequest,
 ) -> ListOffsetsResponse {
-    let only_stable = request.isolation_level == READ_COMMITTED;
+    let is_read_committed = request.isolation_level == READ_COMMITTED;
     let topics = request
         .topics
         .iter()
-        .map(|topic| topic_offsets(caller, notices, (version, only_stable), topic))
+        .map(|topic| topic_offsets(caller, gap_notices, (version, is_read_committed), topic))
         .collect();
     ListOffsetsResponse::default().with_topics(join_bounded(topics).await)
 }
 
 async fn topic_offsets<C: Caller>(
     caller: &C,
-    notices: &GapNotices,
+    gap_notices: &GapNotices,
     options: (i16, bool),
     requested: &ListOffsetsTopic,
 ) -> ListOffsetsTopicResponse {
-    let result = lookup_offsets(caller, notices, options, requested).await;
+    let result = lookup_offsets(caller, gap_notices, options, requested).await;
     let partitions = result.unwrap_or_else(|error| {
         requested.partitions.iter().map(|partition| error_response(partition, error)).collect()
     });
@@ -83,8 +83,8 @@ fn error_response(requested: &ListOffsetsPartition, error: ResponseError) -> Lis
 
 async fn lookup_offsets<C: Caller>(
     caller: &C,
-    notices: &GapNotices,
-    (version, only_stable): (i16, bool),
+    gap_notices: &GapNotices,
+    (version, is_read_committed): (i16, bool),
     requested: &ListOffsetsTopic,
 ) -> Result<Vec<ListOffsetsPartitionResponse>, ResponseError> {
     // All searches start from the earliest requested timestamp and read forward.
@@ -94,9 +94,9 @@ async fn lookup_offsets<C: Caller>(
         .map(|time| Timestamp(time.saturating_sub(MAX_CLOCK_SKEW_MS).max(0).cast_unsigned()));
     let (topic, mut extents) =
         topic_extents(caller, &requested.name, since).await.map_err(|error| error_codes::error(&error))?;
-    if only_stable {
+    if is_read_committed {
         for extent in extents.values_mut() {
-            (extent.end, extent.offset_at_time) = (
+            (extent.end_offset, extent.offset_at_time) = (
                 extent.stable_offset,
                 extent.offset_at_time.filter(|position| *position < extent.stable_offset),
             );
@@ -109,7 +109,7 @@ async fn lookup_offsets<C: Caller>(
             true => extent_for(&topic, partition, &extents),
             false => Err(ResponseError::InvalidRequest),
         };
-        let extent = extent.map(|extent| after_reported_gap(extent, notices));
+        let extent = extent.map(|extent| after_reported_gap(extent, gap_notices));
         lookups.push(find_offset(caller, extent, partition.timestamp));
     }
     let result =
@@ -142,9 +142,9 @@ async fn topic_extents<C: Caller>(
 }
 
 /// The extents of a stream, by lane.
-pub(super) type Extents = HashMap<Lane, Extent>;
+pub(super) type Extents = HashMap<Lane, LaneOffsets>;
 
-pub(super) fn extents_by_lane(extents: Vec<Extent>) -> Extents {
+pub(super) fn extents_by_lane(extents: Vec<LaneOffsets>) -> Extents {
     extents.into_iter().map(|extent| (extent.lane, extent)).collect()
 }
 
@@ -152,42 +152,48 @@ fn extent_for(
     topic: &Topic,
     requested: &ListOffsetsPartition,
     extents: &Extents,
-) -> Result<Extent, ResponseError> {
+) -> Result<LaneOffsets, ResponseError> {
     let lane = topic.lane(requested.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
     topic.epoch_error(requested.current_leader_epoch).map_or_else(|| extent_of(lane, extents), Err)
 }
 
 /// Moves the extent's start past a gap that was reported to the client, so that its offset reset skips the gap.
-fn after_reported_gap(extent: Extent, notices: &GapNotices) -> Extent {
-    let Some(resume_offset) = notices.take_resume_offset(extent.lane) else { return extent };
-    let start = extent.start.max(resume_offset.min(extent.end));
-    Extent { start, offset_at_time: extent.offset_at_time.map(|offset| offset.max(start)), ..extent }
+fn after_reported_gap(extent: LaneOffsets, gap_notices: &GapNotices) -> LaneOffsets {
+    let Some(resume_offset) = gap_notices.take_resume_offset(extent.lane) else { return extent };
+    let start_offset = extent.start_offset.max(resume_offset.min(extent.end_offset));
+    LaneOffsets {
+        start_offset,
+        offset_at_time: extent.offset_at_time.map(|offset| offset.max(start_offset)),
+        ..extent
+    }
 }
 
 /// Returns the offset and timestamp for a lookup, with -1 for a missing value.
 async fn find_offset<C: Caller>(
     caller: &C,
-    extent: Result<Extent, ResponseError>,
-    time: i64,
+    extent: Result<LaneOffsets, ResponseError>,
+    requested_timestamp: i64,
 ) -> Result<(i64, i64), ResponseError> {
     let extent = extent?;
-    let found_event = match time {
-        LATEST_TIMESTAMP => return Ok((extent.end.0.cast_signed(), -1)),
-        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => return Ok((extent.start.0.cast_signed(), -1)),
+    let found_event = match requested_timestamp {
+        LATEST_TIMESTAMP => return Ok((extent.end_offset.0.cast_signed(), -1)),
+        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => {
+            return Ok((extent.start_offset.0.cast_signed(), -1));
+        }
         MAX_TIMESTAMP => time_lookup::max_timestamp_event(caller, extent).await?,
         // There is no tiered storage.
         LATEST_TIERED_TIMESTAMP => None,
-        0.. => time_lookup::first_event_since(caller, extent, time).await?,
+        0.. => time_lookup::first_event_since(caller, extent, requested_timestamp).await?,
         _ => return Err(ResponseError::UnsupportedVersion),
     };
     // A retained batch can contain events from before the lane's start, so clamp the offset.
     Ok(found_event.map_or((-1, -1), |found_event| {
-        (found_event.offset.max(extent.start).0.cast_signed(), found_event.timestamp)
+        (found_event.offset.max(extent.start_offset).0.cast_signed(), found_event.timestamp)
     }))
 }
 
 /// Returns a lane's extent, or a retriable error if no reachable node has the lane.
-pub(super) fn extent_of(lane: Lane, extents: &Extents) -> Result<Extent, ResponseError> {
+pub(super) fn extent_of(lane: Lane, extents: &Extents) -> Result<LaneOffsets, ResponseError> {
     extents.get(&lane).copied().ok_or(ResponseError::NotLeaderOrFollower)
 }
 
@@ -203,16 +209,18 @@ pub(crate) async fn offset_for_leader_epoch<C: Caller>(
 }
 
 async fn epoch_ends<C: Caller>(caller: &C, requested: &OffsetForLeaderTopic) -> OffsetForLeaderTopicResult {
-    let lookup =
+    let extents_lookup =
         topic_extents(caller, &requested.topic, None).await.map_err(|error| error_codes::error(&error));
     let partitions = requested.partitions.iter().map(|partition| {
-        let end = match &lookup {
+        let epoch_end_result = match &extents_lookup {
             Ok((topic, extents)) => epoch_end(topic, partition, extents),
             Err(error) => Err(*error),
         };
         let result = EpochEndOffset::default().with_partition(partition.partition);
-        match end {
-            Ok(Some((epoch, end))) => result.with_leader_epoch(epoch).with_end_offset(end.0.cast_signed()),
+        match epoch_end_result {
+            Ok(Some((epoch, epoch_end_result))) => {
+                result.with_leader_epoch(epoch).with_end_offset(epoch_end_result.0.cast_signed())
+            }
             Ok(None) => result,
             Err(error) => result.with_error_code(error.code()),
         }
@@ -234,13 +242,13 @@ fn epoch_end(
     }
     let (extent, epoch) = (extent_of(lane, extents)?, topic.leader_epoch());
     Ok(match requested.leader_epoch {
-        requested_epoch if requested_epoch == epoch => Some((epoch, extent.end)),
-        // Treat leader epoch 0, which no region has, like the current one. Clients without epoch support commit it,
-        // and resuming from their offsets misses nothing.
-        0 => Some((0, extent.end)),
-        // An earlier leader epoch predates a restore, so its events are in other lanes. A client that read them
-        // continues at the start of the current lane.
-        earlier_epoch @ 1.. if earlier_epoch < epoch => Some((earlier_epoch, extent.start)),
+        requested_epoch if requested_epoch == epoch => Some((epoch, extent.end_offset)),
+        // Treat leader epoch 0, which no region ever has, as the current epoch. Clients without epoch support commit
+        // epoch 0, and resuming from their offsets skips no events.
+        0 => Some((0, extent.end_offset)),
+        // An earlier leader epoch means that the client last read before the region was restored. Those events are in
+        // other lanes, so the client continues at the start of the current lane.
+        earlier_epoch @ 1.. if earlier_epoch < epoch => Some((earlier_epoch, extent.start_offset)),
         _ => None,
     })
 }
@@ -306,7 +314,7 @@ mod tests {
                 assert_eq!(result, [(0, offset, timestamp, epoch)], "{partition} {time} {version}");
             }
         }
-        let error_row = |error| (error, -1, -1, -1);
+        let error_result = |error| (error, -1, -1, -1);
         let with_duplicate = query_offsets(
             &backend,
             4,
@@ -314,9 +322,9 @@ mod tests {
             &[(0, LATEST_TIMESTAMP), (0, EARLIEST_TIMESTAMP), (2, LATEST_TIMESTAMP)],
         )
         .await;
-        assert_eq!(with_duplicate, [(0, 4, -1, 1), error_row(42), error_row(3)]);
+        assert_eq!(with_duplicate, [(0, 4, -1, 1), error_result(42), error_result(3)]);
         assert_eq!(query_offsets(&backend, 4, "eu.orders", &[(0, LATEST_TIMESTAMP)]).await, [(0, 0, -1, 1)]);
-        assert_eq!(query_offsets(&backend, 4, "none", &[(0, LATEST_TIMESTAMP)]).await, [error_row(3)]);
+        assert_eq!(query_offsets(&backend, 4, "none", &[(0, LATEST_TIMESTAMP)]).await, [error_result(3)]);
         backend.trim(lane, Offset(2));
         assert_eq!(query_offsets(&backend, 4, "orders", &[(0, EARLIEST_TIMESTAMP)]).await, [(0, 2, -1, 1)]);
         assert_eq!(query_offsets(&backend, 4, "orders", &[(0, 0)]).await, [(0, 2, 3, 1)]);
@@ -325,31 +333,31 @@ mod tests {
     #[test]
     fn epoch_before_restore_ends_at_lane_start() {
         let stream = FakeBackend::default().create_stream("orders", 1);
-        let mut restored = crate::StreamView::clone(&stream);
-        restored.writer_regions[1].origin.incarnation.0 = 3;
-        let origin = restored.writer_regions[1].origin;
+        let mut restored_stream = crate::StreamView::clone(&stream);
+        restored_stream.writer_regions[1].origin.incarnation.0 = 3;
+        let origin = restored_stream.writer_regions[1].origin;
         assert_eq!(origin.region, REMOTE_ORIGIN.region);
-        let topic = Topic::for_origin(restored.into(), origin).unwrap();
+        let topic = Topic::for_origin(restored_stream.into(), origin).unwrap();
         let lane = topic.lane(0).unwrap();
-        let extents = extents_by_lane(vec![Extent {
+        let extents = extents_by_lane(vec![LaneOffsets {
             lane,
-            start: Offset(5),
-            end: Offset(9),
+            start_offset: Offset(5),
+            end_offset: Offset(9),
             stable_offset: Offset(9),
             offset_at_time: None,
-            bytes: 0,
+            retained_bytes: 0,
         }]);
-        let query = |epoch, current_epoch| {
+        let query_epoch_end = |epoch, current_epoch| {
             let requested = OffsetForLeaderPartition::default()
                 .with_leader_epoch(epoch)
                 .with_current_leader_epoch(current_epoch);
             epoch_end(&topic, &requested, &extents)
         };
-        assert_eq!(query(3, 3), Ok(Some((3, Offset(9)))));
-        assert_eq!(query(1, 3), Ok(Some((1, Offset(5)))));
-        assert_eq!(query(0, 3), Ok(Some((0, Offset(9)))));
-        assert_eq!(query(4, -1), Ok(None));
-        assert_eq!(query(1, 1), Err(ResponseError::FencedLeaderEpoch));
+        assert_eq!(query_epoch_end(3, 3), Ok(Some((3, Offset(9)))));
+        assert_eq!(query_epoch_end(1, 3), Ok(Some((1, Offset(5)))));
+        assert_eq!(query_epoch_end(0, 3), Ok(Some((0, Offset(9)))));
+        assert_eq!(query_epoch_end(4, -1), Ok(None));
+        assert_eq!(query_epoch_end(1, 1), Err(ResponseError::FencedLeaderEpoch));
         let unavailable = epoch_end(&topic, &OffsetForLeaderPartition::default(), &Extents::new());
         assert_eq!(unavailable, Err(ResponseError::NotLeaderOrFollower));
     }

@@ -22,12 +22,12 @@ const TOPIC_OPERATIONS: [(&str, &[i8]); 4] = [
 ];
 
 const fn operation_mask(operations: &[i8]) -> i32 {
-    let (mut mask, mut index) = (0, 0);
+    let (mut allowed_mask, mut index) = (0, 0);
     while index < operations.len() {
-        mask |= 1 << operations[index];
+        allowed_mask |= 1 << operations[index];
         index += 1;
     }
-    mask
+    allowed_mask
 }
 
 /// Computes a client's authorized operations on topics and on the cluster.
@@ -57,8 +57,8 @@ impl<'a, C: Caller> Permissions<'a, C> {
     pub(super) async fn topic_operations(&self, topic: &Topic) -> i32 {
         match self.stream_operations(topic.stream().name.as_str()).await {
             UNKNOWN_OPERATIONS => UNKNOWN_OPERATIONS,
-            mask if topic.is_local() => mask,
-            mask => mask & operation_mask(&[READ, DESCRIBE, DESCRIBE_CONFIGS]),
+            allowed_mask if topic.is_local() => allowed_mask,
+            allowed_mask => allowed_mask & operation_mask(&[READ, DESCRIBE, DESCRIBE_CONFIGS]),
         }
     }
 
@@ -82,14 +82,14 @@ impl<'a, C: Caller> Permissions<'a, C> {
 
     async fn pattern_operations(&self, pattern: &str) -> i32 {
         let resource = format!("{}/{pattern}", self.tenant);
-        let mut mask = self.all_topics_mask;
+        let mut allowed_mask = self.all_topics_mask;
         for (permission, operations) in TOPIC_OPERATIONS {
             let operations = operation_mask(operations);
-            if mask & operations != operations && self.is_allowed(permission, &resource).await {
-                mask |= operations;
+            if allowed_mask & operations != operations && self.is_allowed(permission, &resource).await {
+                allowed_mask |= operations;
             }
         }
-        mask
+        allowed_mask
     }
 
     async fn is_allowed(&self, permission: &str, resource: &str) -> bool {

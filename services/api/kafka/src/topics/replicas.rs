@@ -26,7 +26,7 @@ pub(super) fn broker_id(node: NodeId) -> BrokerId {
 /// Returns the replicas to advertise for a partition, leader first.
 pub(super) fn replica_nodes(topic: &Topic, partition: u32, cluster: &ClusterInfo) -> Vec<BrokerId> {
     let brokers = &cluster.brokers;
-    let leader = topic.stream().leaders.get(partition as usize).copied().flatten();
+    let leader = topic.stream().partition_leaders.get(partition as usize).copied().flatten();
     let leader = leader.filter(|_| topic.is_local());
     let leader_index = brokers.iter().position(|broker| Some(broker.node) == leader);
     // Without a leader, spread the partitions over the brokers to share the load.
@@ -49,15 +49,23 @@ mod tests {
         let broker = |node| Broker { node: NodeId(node), host: "localhost".into(), port: 9092 };
         let cluster =
             ClusterInfo { brokers: [2, 3, 5, 7].map(broker).into(), ..backend.caller().cluster_info() };
-        let leaders = vec![Some(NodeId(5)), None, Some(NodeId(4))];
-        let orders =
-            Arc::new(StreamView { leaders, ..StreamView::clone(&backend.create_stream("orders", 3)) });
+        let partition_leaders = vec![Some(NodeId(5)), None, Some(NodeId(4))];
+        let orders = Arc::new(StreamView {
+            partition_leaders,
+            ..StreamView::clone(&backend.create_stream("orders", 3))
+        });
         let nodes = |topic: &Topic| [0, 1, 2].map(|partition| replica_nodes(topic, partition, &cluster));
-        let ids = |ids: [i32; 3]| ids.map(BrokerId).to_vec();
+        let broker_ids = |broker_ids: [i32; 3]| broker_ids.map(BrokerId).to_vec();
         let local_topic = Topic::local(orders.clone()).unwrap();
-        assert_eq!(nodes(&local_topic), [ids([5, 7, 2]), ids([3, 5, 7]), ids([5, 7, 2])]);
+        assert_eq!(
+            nodes(&local_topic),
+            [broker_ids([5, 7, 2]), broker_ids([3, 5, 7]), broker_ids([5, 7, 2])]
+        );
         let remote_topic = Topic::for_origin(orders, REMOTE_ORIGIN).unwrap();
-        assert_eq!(nodes(&remote_topic), [ids([2, 3, 5]), ids([3, 5, 7]), ids([5, 7, 2])]);
+        assert_eq!(
+            nodes(&remote_topic),
+            [broker_ids([2, 3, 5]), broker_ids([3, 5, 7]), broker_ids([5, 7, 2])]
+        );
         assert!(
             replica_nodes(&local_topic, 0, &ClusterInfo { brokers: Vec::new(), ..cluster.clone() })
                 .is_empty()

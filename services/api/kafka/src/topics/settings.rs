@@ -58,8 +58,9 @@ const fn define_ignored(name: &'static str, kind: ConfigType) -> ConfigDef {
     define(name, kind, None, "Tunes Kafka's storage engine. Has no effect in Meridian.")
 }
 
-/// Defines a lower bound on durability or retention that Meridian always satisfies.
-const fn define_satisfied(name: &'static str) -> ConfigDef {
+/// Defines a durability or retention setting that has no effect, because Meridian's guarantees are always at least as
+/// strong.
+const fn define_always_satisfied(name: &'static str) -> ConfigDef {
     define(
         name,
         ConfigType::Long,
@@ -103,10 +104,10 @@ const CONFIG_DEFS: &[ConfigDef] = &[
          chose, specify `producer`.",
     ),
     define_ignored("compression.zstd.level", ConfigType::Int),
-    define_satisfied("delete.retention.ms"),
+    define_always_satisfied("delete.retention.ms"),
     define_ignored("file.delete.delay.ms", ConfigType::Long),
-    define_satisfied("flush.messages"),
-    define_satisfied("flush.ms"),
+    define_always_satisfied("flush.messages"),
+    define_always_satisfied("flush.ms"),
     define_ignored("follower.replication.throttled.replicas", ConfigType::List),
     define_ignored("index.interval.bytes", ConfigType::Int),
     define_ignored("leader.replication.throttled.replicas", ConfigType::List),
@@ -147,7 +148,7 @@ const CONFIG_DEFS: &[ConfigDef] = &[
         "Always CreateTime: events keep the timestamp that the producer set.",
     ),
     define_ignored("min.cleanable.dirty.ratio", ConfigType::Double),
-    define_satisfied("min.compaction.lag.ms"),
+    define_always_satisfied("min.compaction.lag.ms"),
     define(
         MIN_INSYNC_REPLICAS,
         ConfigType::Int,
@@ -189,8 +190,8 @@ fn find_def(name: &str) -> Result<&'static ConfigDef, String> {
     definition.ok_or_else(|| format!("unknown topic configuration {name:?}"))
 }
 
-fn validate(name: &str, value: &str, replicas: usize) -> Result<(), String> {
-    let invalid = |reason: &str| Err(format!("invalid value {value:?} for {name}: {reason}"));
+fn validate(name: &str, value: &str, replica_count: usize) -> Result<(), String> {
+    let invalid_value_error = |reason: &str| Err(format!("invalid value {value:?} for {name}: {reason}"));
     let (is_valid, expected) = match find_def(name)?.kind {
         ConfigType::Boolean => (value.parse::<bool>().is_ok(), "true or false"),
         ConfigType::Int => (value.parse::<i32>().is_ok(), "a 32-bit integer"),
@@ -198,32 +199,36 @@ fn validate(name: &str, value: &str, replicas: usize) -> Result<(), String> {
         ConfigType::Double => (value.parse::<f64>().is_ok(), "a number"),
         ConfigType::Text | ConfigType::List => (true, "text"),
     };
-    let number: i64 = value.parse().unwrap_or_default();
+    let numeric_value: i64 = value.parse().unwrap_or_default();
     match name {
-        _ if !is_valid => invalid(&format!("expected {expected}")),
-        CLEANUP_POLICY => value.parse::<CleanupPolicy>().map(drop).or_else(invalid),
-        TIMESTAMP_TYPE if value != "CreateTime" => {
-            invalid("only CreateTime is supported: events keep the timestamp that the producer set")
-        }
-        MAX_MESSAGE_BYTES => value.parse::<MaxMessageBytes>().map(drop).or_else(invalid),
+        _ if !is_valid => invalid_value_error(&format!("expected {expected}")),
+        CLEANUP_POLICY => value.parse::<CleanupPolicy>().map(drop).or_else(invalid_value_error),
+        TIMESTAMP_TYPE if value != "CreateTime" => invalid_value_error(
+            "only CreateTime is supported: events keep the timestamp that the producer set",
+        ),
+        MAX_MESSAGE_BYTES => value.parse::<MaxMessageBytes>().map(drop).or_else(invalid_value_error),
         COMPRESSION_TYPE if value != "producer" && parse_codec(value).is_none() => {
-            invalid("expected producer, uncompressed, gzip, snappy, lz4 or zstd")
+            invalid_value_error("expected producer, uncompressed, gzip, snappy, lz4 or zstd")
         }
-        TIMESTAMP_BEFORE_MAX_MS | TIMESTAMP_AFTER_MAX_MS | TIMESTAMP_DIFFERENCE_MAX_MS if number < 0 => {
-            invalid("expected 0 or more milliseconds")
+        TIMESTAMP_BEFORE_MAX_MS | TIMESTAMP_AFTER_MAX_MS | TIMESTAMP_DIFFERENCE_MAX_MS
+            if numeric_value < 0 =>
+        {
+            invalid_value_error("expected 0 or more milliseconds")
         }
-        MAX_COMPACTION_LAG if number != i64::MAX => invalid(
+        MAX_COMPACTION_LAG if numeric_value != i64::MAX => invalid_value_error(
             "compaction never removes superseded events; to remove old events, set \
              cleanup.policy=compact,delete and retention.ms",
         ),
         REMOTE_STORAGE if value == "true" => {
-            invalid("tiered storage is not supported; all events are stored on the nodes")
+            invalid_value_error("tiered storage is not supported; all events are stored on the nodes")
         }
-        MIN_INSYNC_REPLICAS if !(1..=majority(replicas) as i64).contains(&number) => invalid(&format!(
-            "expected 1 to {}. An event is acknowledged once a majority of its replicas has it. To wait \
+        MIN_INSYNC_REPLICAS if !(1..=majority(replica_count) as i64).contains(&numeric_value) => {
+            invalid_value_error(&format!(
+                "expected 1 to {}. An event is acknowledged once a majority of its replicas has it. To wait \
              for other regions, set min_regions on the stream",
-            majority(replicas)
-        )),
+                majority(replica_count)
+            ))
+        }
         _ => Ok(()),
     }
 }
@@ -241,12 +246,12 @@ fn parse_codec(value: &str) -> Option<Codec> {
 /// Reads the rules for Kafka producers from a stream's labels.
 pub fn topic_rules(labels: &BTreeMap<String, String>) -> TopicRules {
     let value = |name: &str| labels.get(&format!("{LABEL_PREFIX}{name}")).map(String::as_str);
-    let limit = |name: &str| value(name).filter(|value| *value != UNLIMITED)?.parse::<u64>().ok();
+    let read_limit_ms = |name: &str| value(name).filter(|value| *value != UNLIMITED)?.parse::<u64>().ok();
     TopicRules {
         is_compacted: CleanupPolicy::effective(labels, false).compact,
         codec: value(COMPRESSION_TYPE).and_then(parse_codec),
-        max_past_ms: limit(TIMESTAMP_BEFORE_MAX_MS).or(limit(TIMESTAMP_DIFFERENCE_MAX_MS)),
-        max_future_ms: limit(TIMESTAMP_AFTER_MAX_MS).or(limit(TIMESTAMP_DIFFERENCE_MAX_MS)),
+        max_past_ms: read_limit_ms(TIMESTAMP_BEFORE_MAX_MS).or(read_limit_ms(TIMESTAMP_DIFFERENCE_MAX_MS)),
+        max_future_ms: read_limit_ms(TIMESTAMP_AFTER_MAX_MS).or(read_limit_ms(TIMESTAMP_DIFFERENCE_MAX_MS)),
     }
 }
 
@@ -255,19 +260,19 @@ pub(super) fn cleanup_policy(settings: &v1::StreamSettings) -> CleanupPolicy {
     CleanupPolicy::effective(&settings.labels, settings.retention_ms.or(settings.retention_bytes).is_some())
 }
 
-/// Raises a retention limit to the minimum that a stream supports. Kafka also retains events beyond the limit, until
-/// its next check.
+/// Raises a retention limit to the minimum that a stream supports. This is compatible with Kafka, which also keeps
+/// events past the limit until its next retention check.
 fn clamp_retention(name: &str, retention_limit: u64) -> u64 {
     retention_limit.max(if name == RETENTION_MS { MIN_RETENTION_MS } else { 1 })
 }
 
 /// Returns the explicitly set configuration of a stream's topic.
 pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> Configs {
-    let from_labels = settings.labels.iter().filter_map(|(key, value)| {
+    let label_configs = settings.labels.iter().filter_map(|(key, value)| {
         let definition = find_def(key.strip_prefix(LABEL_PREFIX)?).ok()?;
         Some((definition.name.to_owned(), value.clone()))
     });
-    let mut configs: Configs = from_labels.collect();
+    let mut configs: Configs = label_configs.collect();
     for (name, effective_limit) in
         [(RETENTION_MS, settings.retention_ms), (RETENTION_BYTES, settings.retention_bytes)]
     {
@@ -294,13 +299,13 @@ pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> Configs {
 pub(super) fn write_topic_configs(
     configs: &Configs,
     settings: &mut v1::StreamSettings,
-    replicas: usize,
+    replica_count: usize,
 ) -> Result<(), String> {
     // Validate only changed values. Earlier releases accepted more, and those values must not block other changes.
     let previous_configs = read_topic_configs(settings);
     let mut changed_configs =
         configs.iter().filter(|(name, value)| previous_configs.get(*name) != Some(*value));
-    changed_configs.try_for_each(|(name, value)| validate(name, value, replicas))?;
+    changed_configs.try_for_each(|(name, value)| validate(name, value, replica_count))?;
     let retains_all = !CleanupPolicy::from_list(configs.get(CLEANUP_POLICY)).delete;
     let retention_limit = |name: &str| {
         let retention_limit: Option<i64> = configs.get(name).and_then(|value| value.parse().ok());
@@ -377,17 +382,17 @@ pub(super) struct ConfigEntry {
 }
 
 /// Returns the configuration to report for a stream's topic.
-pub(super) fn describe(settings: &v1::StreamSettings, replicas: usize) -> Vec<ConfigEntry> {
+pub(super) fn describe(settings: &v1::StreamSettings, replica_count: usize) -> Vec<ConfigEntry> {
     let mut configs = read_topic_configs(settings);
     let config_entries = CONFIG_DEFS.iter().filter_map(|definition| {
         let default = match definition.name {
-            MIN_INSYNC_REPLICAS => Some(majority(replicas).to_string()),
+            MIN_INSYNC_REPLICAS => Some(majority(replica_count).to_string()),
             _ => definition.default.map(str::to_owned),
         };
         let explicit_value = match definition.name {
             MAX_MESSAGE_BYTES => message_bytes(&settings.labels).map(|bytes| bytes.to_string()),
             // An earlier release or a label may have stored an invalid value. The default then applies.
-            name => configs.remove(name).filter(|value| validate(name, value, replicas).is_ok()),
+            name => configs.remove(name).filter(|value| validate(name, value, replica_count).is_ok()),
         };
         let is_set = explicit_value.is_some();
         let value = explicit_value.or_else(|| default.clone())?;
@@ -404,8 +409,8 @@ pub(super) fn describe(settings: &v1::StreamSettings, replicas: usize) -> Vec<Co
 }
 
 /// Returns the read-only broker configuration that Kafka tools request. It describes the defaults for new topics.
-pub(super) fn broker_configs(replicas: usize, cluster: &ClusterInfo) -> Vec<ConfigEntry> {
-    let text = |text: &str| text.to_owned();
+pub(super) fn broker_configs(replica_count: usize, cluster: &ClusterInfo) -> Vec<ConfigEntry> {
+    let to_owned_string = |to_owned_string: &str| to_owned_string.to_owned();
     let entries = [
         (
             "auto.create.topics.enable",
@@ -416,45 +421,55 @@ pub(super) fn broker_configs(replicas: usize, cluster: &ClusterInfo) -> Vec<Conf
         (
             "compression.type",
             ConfigType::Text,
-            text("producer"),
+            to_owned_string("producer"),
             "Events are stored with the compression that the producer used.",
         ),
         (
             "default.replication.factor",
             ConfigType::Int,
-            replicas.to_string(),
+            replica_count.to_string(),
             "Configured per region, not per topic.",
         ),
         (
             "delete.topic.enable",
             ConfigType::Boolean,
-            text("true"),
+            to_owned_string("true"),
             "A principal that can manage a stream can delete its topic.",
         ),
         (
             "log.cleanup.policy",
             ConfigType::List,
-            text("delete"),
+            to_owned_string("delete"),
             "See the topic configuration cleanup.policy.",
         ),
         (
             "log.message.timestamp.type",
             ConfigType::Text,
-            text("CreateTime"),
+            to_owned_string("CreateTime"),
             "See the topic configuration message.timestamp.type.",
         ),
-        ("log.retention.bytes", ConfigType::Long, text("-1"), "See the topic configuration retention.bytes."),
-        ("log.retention.ms", ConfigType::Long, text("-1"), "See the topic configuration retention.ms."),
+        (
+            "log.retention.bytes",
+            ConfigType::Long,
+            to_owned_string("-1"),
+            "See the topic configuration retention.bytes.",
+        ),
+        (
+            "log.retention.ms",
+            ConfigType::Long,
+            to_owned_string("-1"),
+            "See the topic configuration retention.ms.",
+        ),
         (
             "message.max.bytes",
             ConfigType::Int,
-            text(DEFAULT_MAX_MESSAGE_BYTES),
+            to_owned_string(DEFAULT_MAX_MESSAGE_BYTES),
             "See the topic configuration max.message.bytes.",
         ),
         (
             MIN_INSYNC_REPLICAS,
             ConfigType::Int,
-            majority(replicas).to_string(),
+            majority(replica_count).to_string(),
             "See the topic configuration min.insync.replicas.",
         ),
         (
@@ -477,8 +492,8 @@ pub(super) fn broker_configs(replicas: usize, cluster: &ClusterInfo) -> Vec<Conf
     config_entries.collect()
 }
 
-const fn majority(replicas: usize) -> usize {
-    replicas / 2 + 1
+const fn majority(replica_count: usize) -> usize {
+    replica_count / 2 + 1
 }
 
 #[cfg(test)]
@@ -533,16 +548,19 @@ mod tests {
     fn retention_applies_unless_compact_only() {
         let effective_limit =
             |entries: &[(&str, &str)]| settings_with(entries).map(|settings| settings.retention_ms);
-        let week = ("retention.ms", "604800000");
-        assert_eq!(effective_limit(&[week]), Ok(Some(604_800_000)));
-        assert_eq!(effective_limit(&[week, ("cleanup.policy", "compact")]), Ok(None));
-        assert_eq!(effective_limit(&[week, ("cleanup.policy", "compact,delete")]), Ok(Some(604_800_000)));
+        let one_week_retention = ("retention.ms", "604800000");
+        assert_eq!(effective_limit(&[one_week_retention]), Ok(Some(604_800_000)));
+        assert_eq!(effective_limit(&[one_week_retention, ("cleanup.policy", "compact")]), Ok(None));
+        assert_eq!(
+            effective_limit(&[one_week_retention, ("cleanup.policy", "compact,delete")]),
+            Ok(Some(604_800_000))
+        );
         assert_eq!(effective_limit(&[("retention.ms", "-1")]), Ok(None));
         // A retention that is later set on the stream takes effect.
-        let mut compacted = settings_with(&[("cleanup.policy", "compact")]).unwrap();
-        compacted.retention_ms = Some(60_000);
+        let mut compacted_settings = settings_with(&[("cleanup.policy", "compact")]).unwrap();
+        compacted_settings.retention_ms = Some(60_000);
         let config_entries = configs(&[("cleanup.policy", "compact,delete"), ("retention.ms", "60000")]);
-        assert_eq!(read_topic_configs(&compacted), config_entries);
+        assert_eq!(read_topic_configs(&compacted_settings), config_entries);
     }
 
     #[test]
@@ -593,13 +611,14 @@ mod tests {
     #[test]
     fn applies_incremental_operations() {
         let mut entries = configs(&[("flush.ms", "9")]);
-        let mut change = |name, operation, value| apply_config_change(&mut entries, name, operation, value);
-        change("cleanup.policy", APPEND, Some("compact")).unwrap();
-        change("retention.ms", SET, Some(" 60000 ")).unwrap();
-        change("flush.ms", DELETE, None).unwrap();
-        assert!(change("flush.ms", APPEND, Some("1")).unwrap_err().contains("not a list"));
-        assert!(change("flush.ms", SET, None).unwrap_err().contains("requires a value"));
-        assert!(change("flush", DELETE, None).is_err());
+        let mut apply_change =
+            |name, operation, value| apply_config_change(&mut entries, name, operation, value);
+        apply_change("cleanup.policy", APPEND, Some("compact")).unwrap();
+        apply_change("retention.ms", SET, Some(" 60000 ")).unwrap();
+        apply_change("flush.ms", DELETE, None).unwrap();
+        assert!(apply_change("flush.ms", APPEND, Some("1")).unwrap_err().contains("not a list"));
+        assert!(apply_change("flush.ms", SET, None).unwrap_err().contains("requires a value"));
+        assert!(apply_change("flush", DELETE, None).is_err());
         assert_eq!(entries, configs(&[("cleanup.policy", "delete,compact"), ("retention.ms", "60000")]));
         super::apply_config_change(&mut entries, "cleanup.policy", APPEND, Some("delete")).unwrap();
         assert_eq!(entries["cleanup.policy"], "delete,compact");

@@ -10,7 +10,7 @@ use meridian_batch::{BatchView, Limits, clear_transactional_flag, decode};
 use meridian_types::{Lane, Offset, Timestamp};
 
 use super::time_search::{TimestampSearch, TimestampedOffset, end_offset};
-use crate::{Caller, Extent, ReadRequest, ReadResult, error_codes};
+use crate::{Caller, LaneOffsets, ReadRequest, ReadResult, error_codes};
 
 /// Bytes per read in the search for the highest timestamp.
 const SCAN_READ_BYTES: usize = 256 << 10;
@@ -22,52 +22,58 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Returns the first event with a timestamp of at least `time`.
 pub(super) async fn first_event_since<C: Caller>(
     caller: &C,
-    extent: Extent,
-    time: i64,
+    extent: LaneOffsets,
+    min_timestamp: i64,
 ) -> Result<Option<TimestampedOffset>, ResponseError> {
-    let mut search = TimestampSearch::since(time, extent.offset_at_time.unwrap_or(extent.end), extent.end);
+    let mut search = TimestampSearch::since(
+        min_timestamp,
+        extent.offset_at_time.unwrap_or(extent.end_offset),
+        extent.end_offset,
+    );
     loop {
         if let Some(found_event) = search.result() {
             return Ok(found_event);
         }
         let (from, bytes) = search.next_read();
         let read_result = read_batches(caller, extent.lane, from, bytes).await?;
-        search.feed(&read_result.batches);
+        search.process_batches(&read_result.batches);
     }
 }
 
 /// Returns the first event with the highest timestamp.
 ///
-/// The index usually points to its batch, but that batch may be a transaction marker, deleted, or beyond the extent. So
-/// the search continues wherever the index allows a higher timestamp than the best so far.
+/// The lane's index usually points to the right batch, but that batch may be a transaction marker, deleted, or past the
+/// extent. The search therefore continues while the index shows that a higher timestamp may exist.
 pub(super) async fn max_timestamp_event<C: Caller>(
     caller: &C,
-    extent: Extent,
+    extent: LaneOffsets,
 ) -> Result<Option<TimestampedOffset>, ResponseError> {
     let search = async {
-        let Extent { lane, start, end, .. } = extent;
-        if start >= end {
+        let LaneOffsets { lane, start_offset, end_offset, .. } = extent;
+        if start_offset >= end_offset {
             return Ok(None);
         }
-        let mut best_event = None;
-        let peak_offset = offset_at(caller, lane, None).await?.unwrap_or(end);
-        for guessed_offset in [peak_offset, Offset(end.0.saturating_sub(TAIL_EVENTS))] {
-            if guessed_offset < end {
-                scan_batches(caller, extent, guessed_offset.max(start), &mut best_event).await?;
+        let mut max_timestamp_so_far = None;
+        let max_timestamp_offset = offset_at(caller, lane, None).await?.unwrap_or(end_offset);
+        for guessed_offset in [max_timestamp_offset, Offset(end_offset.0.saturating_sub(TAIL_EVENTS))] {
+            if guessed_offset < end_offset {
+                scan_batches(caller, extent, guessed_offset.max(start_offset), &mut max_timestamp_so_far)
+                    .await?;
             }
         }
-        let mut next_offset = start;
-        while next_offset < end {
-            if let Some(TimestampedOffset { offset, timestamp }) = best_event {
+        let mut next_offset = start_offset;
+        while next_offset < end_offset {
+            if let Some(TimestampedOffset { offset, timestamp }) = max_timestamp_so_far {
                 // Among equal timestamps, the first event wins.
                 let time = Timestamp(timestamp.cast_unsigned() + u64::from(next_offset > offset));
-                next_offset = next_offset.max(offset_at(caller, lane, Some(time)).await?.unwrap_or(end));
+                next_offset =
+                    next_offset.max(offset_at(caller, lane, Some(time)).await?.unwrap_or(end_offset));
             }
-            if next_offset < end {
-                next_offset = scan_batches(caller, extent, next_offset, &mut best_event).await?;
+            if next_offset < end_offset {
+                next_offset = scan_batches(caller, extent, next_offset, &mut max_timestamp_so_far).await?;
             }
         }
-        Ok::<_, ResponseError>(best_event)
+        Ok::<_, ResponseError>(max_timestamp_so_far)
     };
     tokio::time::timeout(SCAN_TIMEOUT, search).await.unwrap_or(Err(ResponseError::RequestTimedOut))
 }
@@ -84,28 +90,31 @@ async fn offset_at<C: Caller>(
 /// the batches.
 async fn scan_batches<C: Caller>(
     caller: &C,
-    extent: Extent,
+    extent: LaneOffsets,
     from: Offset,
-    best_event: &mut Option<TimestampedOffset>,
+    max_timestamp_so_far: &mut Option<TimestampedOffset>,
 ) -> Result<Offset, ResponseError> {
     let read_result = read_batches(caller, extent.lane, from, SCAN_READ_BYTES).await?;
-    let mut next_offset = extent.end;
+    let mut next_offset = extent.end_offset;
     for batch in &read_result.batches {
         let view = BatchView::new(batch).map_err(|_| ResponseError::KafkaStorageError)?;
         next_offset = end_offset(&view);
         if view.is_control()
-            || best_event.is_some_and(|best_event| view.max_timestamp() < best_event.timestamp)
+            || max_timestamp_so_far
+                .is_some_and(|max_timestamp_so_far| view.max_timestamp() < max_timestamp_so_far.timestamp)
         {
             continue;
         }
         let records = decode(clear_transactional_flag(batch.clone()), &Limits::STORED)
             .map_err(|_| ResponseError::KafkaStorageError)?;
-        let events =
-            records.filter(|record| (extent.start..extent.end).contains(&record.offset)).map(|record| {
-                TimestampedOffset { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() }
+        let events = records
+            .filter(|record| (extent.start_offset..extent.end_offset).contains(&record.offset))
+            .map(|record| TimestampedOffset {
+                offset: record.offset,
+                timestamp: record.event.timestamp.0.cast_signed(),
             });
-        *best_event = events
-            .chain(*best_event)
+        *max_timestamp_so_far = events
+            .chain(*max_timestamp_so_far)
             .max_by_key(|found_event| (found_event.timestamp, Reverse(found_event.offset)));
     }
     Ok(next_offset)
@@ -115,18 +124,20 @@ async fn scan_batches<C: Caller>(
 async fn read_batches<C: Caller>(
     caller: &C,
     lane: Lane,
-    mut from: Offset,
+    mut from_offset: Offset,
     max_bytes: usize,
 ) -> Result<ReadResult, ResponseError> {
     loop {
-        let read_result =
-            caller.read(vec![ReadRequest { lane, from, max_bytes, read_committed: false }]).await.pop();
+        let read_result = caller
+            .read(vec![ReadRequest { lane, from_offset, max_bytes, read_committed: false }])
+            .await
+            .pop();
         let read_result = read_result
             .ok_or(ResponseError::UnknownServerError)?
             .map_err(|error| error_codes::error(&error))?;
-        if from < read_result.start {
-            from = read_result.start;
-        } else if read_result.batches.is_empty() && from < read_result.end {
+        if from_offset < read_result.start_offset {
+            from_offset = read_result.start_offset;
+        } else if read_result.batches.is_empty() && from_offset < read_result.end_offset {
             // The client is over its quota, or the replica is behind. Clients retry on this error.
             return Err(ResponseError::NotLeaderOrFollower);
         } else {
@@ -162,7 +173,7 @@ mod tests {
             batch.push(&Event { value, timestamp: Timestamp(time), ..Event::default() }).unwrap();
             backend.append(lane, batch.build().unwrap()).unwrap();
         }
-        for (start, end, expected) in [
+        for (start_offset, end_offset, expected) in [
             (0, 5000, Some((7, 90_000))),
             (8, 5000, Some((900, 90_000))),
             (901, 5000, Some((2000, 80_000))),
@@ -170,13 +181,20 @@ mod tests {
             (0, 5, Some((4, 4))),
             (5, 5, None),
         ] {
-            let (start, end) = (Offset(start), Offset(end));
-            let extent = Extent { lane, start, end, stable_offset: end, offset_at_time: None, bytes: 0 };
+            let (start_offset, end_offset) = (Offset(start_offset), Offset(end_offset));
+            let extent = LaneOffsets {
+                lane,
+                start_offset,
+                end_offset,
+                stable_offset: end_offset,
+                offset_at_time: None,
+                retained_bytes: 0,
+            };
             let found_event = max_timestamp_event(&backend.caller(), extent).await.unwrap();
             assert_eq!(
                 found_event.map(|found_event| (found_event.offset.0, found_event.timestamp)),
                 expected,
-                "{start}..{end}"
+                "{start_offset}..{end_offset}"
             );
         }
     }

@@ -66,8 +66,8 @@ impl TimestampSearch {
 
     /// Returns the offset and approximate size in bytes of the next read.
     pub fn next_read(&self) -> (Offset, usize) {
-        let bytes = if matches!(self.stage, SearchStage::Scan { .. }) { SCAN_READ_BYTES } else { 1 };
-        (self.next_offset(), bytes)
+        let read_bytes = if matches!(self.stage, SearchStage::Scan { .. }) { SCAN_READ_BYTES } else { 1 };
+        (self.next_offset(), read_bytes)
     }
 
     fn next_offset(&self) -> Offset {
@@ -81,16 +81,16 @@ impl TimestampSearch {
     }
 
     /// Advances the search with the batches returned by the requested read.
-    pub fn feed(&mut self, batches: &[Bytes]) {
+    pub fn process_batches(&mut self, batches: &[Bytes]) {
         let from = self.next_offset();
         // Stored batches were validated when they were written.
-        let views = || batches.iter().filter_map(|batch| Some((batch, BatchView::new(batch).ok()?)));
+        let batch_views = || batches.iter().filter_map(|batch| Some((batch, BatchView::new(batch).ok()?)));
         self.stage = match std::mem::replace(&mut self.stage, SearchStage::Done(None)) {
             SearchStage::Scan { reads_left, .. } => {
-                let mut candidates =
-                    views().filter(|(_, view)| view.max_timestamp() >= self.target_timestamp);
-                let found_event = candidates.find_map(|(batch, _)| self.first_match(batch, from));
-                match views()
+                let mut candidate_batches =
+                    batch_views().filter(|(_, view)| view.max_timestamp() >= self.target_timestamp);
+                let found_event = candidate_batches.find_map(|(batch, _)| self.first_match(batch, from));
+                match batch_views()
                     .next_back()
                     .map(|(_, view)| end_offset(&view))
                     .filter(|next_offset| *next_offset < self.end_offset)
@@ -105,7 +105,7 @@ impl TimestampSearch {
                 }
             }
             SearchStage::Bisect { low, high } => {
-                let (low, high) = match views().next() {
+                let (low, high) = match batch_views().next() {
                     Some((_, view)) if view.max_timestamp() >= self.target_timestamp => {
                         (low, view.base_offset().min(from))
                     }
@@ -128,11 +128,12 @@ impl TimestampSearch {
     /// Returns the first event in a batch that is at or after both the search time and `from`.
     fn first_match(&self, batch: &Bytes, from: Offset) -> Option<TimestampedOffset> {
         let records = decode(clear_transactional_flag(batch.clone()), &Limits::STORED).ok()?;
-        let mut times = records.map(|record| TimestampedOffset {
+        let mut timestamped_offsets = records.map(|record| TimestampedOffset {
             offset: record.offset,
             timestamp: record.event.timestamp.0.cast_signed(),
         });
-        times.find(|found_event| found_event.timestamp >= self.target_timestamp && found_event.offset >= from)
+        timestamped_offsets
+            .find(|found_event| found_event.timestamp >= self.target_timestamp && found_event.offset >= from)
     }
 }
 
@@ -151,7 +152,7 @@ mod tests {
     /// Builds a lane of batches with these event timestamps.
     fn build_lane(batches: &[&[u64]]) -> Vec<Bytes> {
         let mut next_offset = Offset::ZERO;
-        let stored = batches.iter().map(|times| {
+        let stored_batches = batches.iter().map(|times| {
             let mut batch = BatchBuilder::new(Codec::None);
             for time in *times {
                 batch.push(&Event { timestamp: Timestamp(*time), ..Event::default() }).unwrap();
@@ -160,7 +161,7 @@ mod tests {
             next_offset = next_offset.plus(times.len() as u64);
             stamped(batch.build().unwrap(), base_offset, LogEpoch(1))
         });
-        stored.collect()
+        stored_batches.collect()
     }
 
     /// Runs a search with one batch per read. Returns the result and the number of reads.
@@ -170,8 +171,9 @@ mod tests {
                 return (found_event.map(|found_event| (found_event.offset.0, found_event.timestamp)), reads);
             }
             let (from, _) = search.next_read();
-            let position = lane.iter().position(|batch| end_offset(&BatchView::new(batch).unwrap()) > from);
-            search.feed(position.map_or(&[][..], |at| &lane[at..=at]));
+            let batch_index =
+                lane.iter().position(|batch| end_offset(&BatchView::new(batch).unwrap()) > from);
+            search.process_batches(batch_index.map_or(&[][..], |at| &lane[at..=at]));
         }
         unreachable!("the loop is unbounded")
     }

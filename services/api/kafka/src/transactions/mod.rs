@@ -27,23 +27,23 @@ use crate::session::Session;
 use crate::topic::find;
 use crate::{Caller, error_codes, group_ids};
 
-/// Group name whose coordinator node also coordinates the tenant's transactions. Sending clients to that node saves a
-/// hop.
+/// The node that coordinates this group name also coordinates the tenant's transactions, so directing clients there
+/// saves a hop.
 pub(crate) const COORDINATOR_KEY: &str = "transactions";
 /// First request versions whose clients understand PRODUCER_FENCED.
 const INIT_FENCED_MIN_VERSION: i16 = 4;
 const FENCED_MIN_VERSION: i16 = 2;
 
 /// A transactional producer, as identified in its request.
-pub(crate) struct Producer<'a> {
+pub(crate) struct TransactionalProducer<'a> {
     pub transactional_id: &'a str,
     pub id: ProducerId,
     pub epoch: i16,
     /// Whether the client understands PRODUCER_FENCED. Older clients get INVALID_PRODUCER_EPOCH.
-    pub supports_fenced: bool,
+    pub supports_fenced_error: bool,
 }
 
-impl Producer<'_> {
+impl TransactionalProducer<'_> {
     /// Sends a transaction operation to the backend.
     ///
     /// # Errors
@@ -63,7 +63,7 @@ impl Producer<'_> {
         let response = caller.send_transaction_request(request).await.map_err(|error| kafka_error(&error))?;
         Err(match response.refusal() {
             Refusal::Unspecified => return Ok(response),
-            Refusal::Fenced if self.supports_fenced => ResponseError::ProducerFenced,
+            Refusal::Fenced if self.supports_fenced_error => ResponseError::ProducerFenced,
             Refusal::Fenced => ResponseError::InvalidProducerEpoch,
             Refusal::UnknownProducer => ResponseError::InvalidProducerIdMapping,
             Refusal::Ending => ResponseError::ConcurrentTransactions,
@@ -78,7 +78,7 @@ impl Producer<'_> {
 fn kafka_error(error: &ApiError) -> ResponseError {
     match error.reason {
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,
-        // The publish permission was checked earlier, so the denial concerns a group.
+        // The permission to publish was checked earlier, so this denial must be for a consumer group.
         Reason::PermissionDenied => ResponseError::GroupAuthorizationFailed,
         _ => error_codes::error(error),
     }
@@ -99,14 +99,18 @@ pub(crate) async fn init_transactional_producer<C: Caller>(
     unused_id: i64,
 ) -> Result<v1::TransactionProducer, ResponseError> {
     let (id, epoch) = (request.producer_id, request.producer_epoch);
-    let producer =
-        Producer { transactional_id, id, epoch, supports_fenced: version >= INIT_FENCED_MIN_VERSION };
-    let init = Init {
+    let producer = TransactionalProducer {
+        transactional_id,
+        id,
+        epoch,
+        supports_fenced_error: version >= INIT_FENCED_MIN_VERSION,
+    };
+    let init_operation = Init {
         timeout_ms: u32::try_from(request.transaction_timeout_ms).unwrap_or(0),
         unused_producer: unused_id,
         max_timeout_ms: caller.cluster_info().max_transaction_timeout_ms,
     };
-    producer.send(caller, Ask::Init(init)).await?.producer.ok_or(ResponseError::UnknownServerError)
+    producer.send(caller, Ask::Init(init_operation)).await?.producer.ok_or(ResponseError::UnknownServerError)
 }
 
 /// Handles AddPartitionsToTxn. Either all partitions are added or none.
@@ -121,11 +125,11 @@ pub(crate) async fn add_partitions<C: Caller>(
     }
     let resolved_lanes: Result<Vec<v1::Lane>, _> =
         lanes.iter().flatten().map(|lane| lane.map(v1::Lane::from)).collect();
-    let producer = Producer {
+    let producer = TransactionalProducer {
         transactional_id: &request.v3_and_below_transactional_id,
         id: request.v3_and_below_producer_id,
         epoch: request.v3_and_below_producer_epoch,
-        supports_fenced: version >= FENCED_MIN_VERSION,
+        supports_fenced_error: version >= FENCED_MIN_VERSION,
     };
     let add_result = match resolved_lanes {
         Ok(lanes) => producer.send(caller, Ask::Add(Add { lanes, positions: Vec::new() })).await.map(drop),
@@ -168,9 +172,14 @@ pub(crate) async fn add_offsets<C: Caller>(
     version: i16,
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
-    let (id, epoch, supports_fenced) =
+    let (id, epoch, supports_fenced_error) =
         (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
-    let producer = Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced };
+    let producer = TransactionalProducer {
+        transactional_id: &request.transactional_id,
+        id,
+        epoch,
+        supports_fenced_error,
+    };
     let add_result = match group_ids::name_of(&request.group_id) {
         Ok(_) => producer.send(session.caller(), Ask::Add(Add::default())).await,
         Err(_) => Err(ResponseError::InvalidGroupId),
@@ -184,9 +193,14 @@ pub(crate) async fn end_txn<C: Caller>(
     version: i16,
     request: EndTxnRequest,
 ) -> EndTxnResponse {
-    let (id, epoch, supports_fenced) =
+    let (id, epoch, supports_fenced_error) =
         (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
-    let producer = Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced };
+    let producer = TransactionalProducer {
+        transactional_id: &request.transactional_id,
+        id,
+        epoch,
+        supports_fenced_error,
+    };
     let result = producer.send(session.caller(), Ask::Commit(request.committed)).await;
     EndTxnResponse::default().with_error_code(error_code(&result))
 }

@@ -15,15 +15,18 @@ use crate::fake::{FakeBackend, FakeCaller};
 fn session(refusal: Refusal) -> (Session<FakeCaller>, Arc<Mutex<Vec<v1::TransactionRequest>>>) {
     let (backend, requests) = (FakeBackend::default(), Arc::new(Mutex::new(Vec::new())));
     backend.create_stream("orders", 2);
-    let recorded = requests.clone();
+    let recorded_requests = requests.clone();
     backend.on_transaction(move |request: v1::TransactionRequest| {
-        recorded.lock().push(request);
+        recorded_requests.lock().push(request);
         Ok(v1::TransactionResponse { refusal: refusal.into(), ..v1::TransactionResponse::default() })
     });
     (Session::new(backend.caller(), Ipv4Addr::LOCALHOST.into(), Arc::default()), requests)
 }
 
-async fn add(session: &Session<FakeCaller>, topics: &[(&'static str, i32)]) -> Vec<Option<ResponseError>> {
+async fn add_partitions_to_txn(
+    session: &Session<FakeCaller>,
+    topics: &[(&'static str, i32)],
+) -> Vec<Option<ResponseError>> {
     let topic = |(name, partition): &(&'static str, i32)| {
         let name = TopicName(StrBytes::from_static_str(name));
         AddPartitionsToTxnTopic::default().with_name(name).with_partitions(vec![*partition])
@@ -41,12 +44,14 @@ async fn add(session: &Session<FakeCaller>, topics: &[(&'static str, i32)]) -> V
 #[tokio::test]
 async fn adds_all_partitions_or_none() {
     let (session, requests) = session(Refusal::Unspecified);
-    let errors = add(&session, &[("orders", 0), ("orders", 2), ("eu.orders", 0), ("odrers", 0)]).await;
+    let errors =
+        add_partitions_to_txn(&session, &[("orders", 0), ("orders", 2), ("eu.orders", 0), ("odrers", 0)])
+            .await;
     let (unknown, read_only) =
         (ResponseError::UnknownTopicOrPartition, ResponseError::TopicAuthorizationFailed);
     assert_eq!(errors, [ResponseError::OperationNotAttempted, unknown, read_only, unknown].map(Some));
     assert!(requests.lock().is_empty());
-    assert_eq!(add(&session, &[("orders", 0), ("orders", 1)]).await, [None; 2]);
+    assert_eq!(add_partitions_to_txn(&session, &[("orders", 0), ("orders", 1)]).await, [None; 2]);
     assert!(matches!(&requests.lock()[0].ask, Some(Ask::Add(add)) if add.lanes.len() == 2));
 }
 

@@ -35,12 +35,12 @@ fn drops_permits_of_removed_limits() {
 proptest! {
     #[test]
     fn nodes_retain_connections_up_to_limit(limit in 0..60u64, open in prop::collection::vec(0..30u64, 1..6)) {
-        let total: u64 = open.iter().sum();
-        let shares: Vec<u64> = (0..open.len()).map(|index| node_connection_limit(limit, &open, index)).collect();
-        let retained: u64 = shares.iter().zip(&open).map(|(share, open)| *share.min(open)).sum();
-        prop_assert_eq!(retained, total.min(limit));
-        for (share, open) in shares.iter().zip(&open) {
-            prop_assert_eq!(share.saturating_sub(*open), limit.saturating_sub(total));
+        let total_connections: u64 = open.iter().sum();
+        let node_limits: Vec<u64> = (0..open.len()).map(|index| node_connection_limit(limit, &open, index)).collect();
+        let retained_connections: u64 = node_limits.iter().zip(&open).map(|(share, open)| *share.min(open)).sum();
+        prop_assert_eq!(retained_connections, total_connections.min(limit));
+        for (share, open) in node_limits.iter().zip(&open) {
+            prop_assert_eq!(share.saturating_sub(*open), limit.saturating_sub(total_connections));
         }
     }
 }

@@ -8,68 +8,69 @@ const fn from_millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-fn single_node(limit: u64) -> (RateCounter, RefillClock) {
+fn single_node_limiter(limit: u64) -> (RateCounter, RefillClock) {
     (RateCounter::default(), RefillClock::new(RateShare::compute(limit, 0.0, &[], 1), from_millis(0)))
 }
 
 #[test]
 fn burst_is_one_second_regardless_of_idle_time() {
-    let (rate, clock) = single_node(10);
+    let (rate, clock) = single_node_limiter(10);
     for now in [from_millis(0), from_millis(3_600_000)] {
-        let try_consume = || clock.throttle(rate.mark(), now).is_none().then(|| rate.consume(&clock, now, 1));
+        let try_consume =
+            || clock.throttle(rate.snapshot(), now).is_none().then(|| rate.consume(&clock, now, 1));
         assert_eq!(std::iter::from_fn(try_consume).count(), 10);
     }
 }
 
 #[test]
 fn oversized_batch_passes_and_creates_debt() {
-    let (rate, clock) = single_node(1000);
-    assert_eq!(clock.throttle(rate.mark(), from_millis(0)), None);
+    let (rate, clock) = single_node_limiter(1000);
+    assert_eq!(clock.throttle(rate.snapshot(), from_millis(0)), None);
     rate.consume(&clock, from_millis(0), 5000);
     assert_eq!(
-        clock.throttle(rate.mark(), from_millis(0)),
-        Some(RateExceeded { excess_units: 4000, wait: from_millis(4000) })
+        clock.throttle(rate.snapshot(), from_millis(0)),
+        Some(RateExceeded { excess_units: 4000, throttle_time: from_millis(4000) })
     );
     assert_eq!(
-        clock.throttle(rate.mark(), from_millis(3000)),
-        Some(RateExceeded { excess_units: 1000, wait: from_millis(1000) })
+        clock.throttle(rate.snapshot(), from_millis(3000)),
+        Some(RateExceeded { excess_units: 1000, throttle_time: from_millis(1000) })
     );
-    assert_eq!(clock.throttle(rate.mark(), from_millis(4001)), None);
+    assert_eq!(clock.throttle(rate.snapshot(), from_millis(4001)), None);
 }
 
 #[test]
 fn later_usage_does_not_delay_waiter() {
-    let (rate, clock) = single_node(1000);
+    let (rate, clock) = single_node_limiter(1000);
     rate.consume(&clock, from_millis(0), 2000);
-    let mark = rate.mark();
+    let usage_snapshot = rate.snapshot();
     rate.consume(&clock, from_millis(500), 9000);
     assert!(
-        clock.throttle(mark, from_millis(1001)).is_none()
-            && clock.throttle(rate.mark(), from_millis(1001)).is_some()
+        clock.throttle(usage_snapshot, from_millis(1001)).is_none()
+            && clock.throttle(rate.snapshot(), from_millis(1001)).is_some()
     );
 }
 
 #[test]
 fn handles_zero_and_maximum_limits() {
-    let (rate, clock) = single_node(0);
+    let (rate, clock) = single_node_limiter(0);
     assert_eq!(
-        clock.throttle(rate.mark(), from_millis(1_000_000)),
-        Some(RateExceeded { excess_units: 1, wait: Duration::MAX })
+        clock.throttle(rate.snapshot(), from_millis(1_000_000)),
+        Some(RateExceeded { excess_units: 1, throttle_time: Duration::MAX })
     );
-    let (rate, clock) = single_node(u64::MAX);
+    let (rate, clock) = single_node_limiter(u64::MAX);
     rate.consume(&clock, from_millis(1_000_000), 1 << 40);
-    assert_eq!(clock.throttle(rate.mark(), from_millis(1_000_000)), None);
+    assert_eq!(clock.throttle(rate.snapshot(), from_millis(1_000_000)), None);
 }
 
 #[test]
 fn changing_share_preserves_debt() {
-    let (rate, clock) = single_node(1000);
+    let (rate, clock) = single_node_limiter(1000);
     rate.consume(&clock, from_millis(0), 3000);
     let halved_clock = clock.with_share(RateShare::compute(1000, 2000.0, &[2000.0], 2), from_millis(1000));
     assert_eq!(
         (
-            halved_clock.debt(rate.mark(), from_millis(1000)),
-            halved_clock.debt(rate.mark(), from_millis(3000))
+            halved_clock.debt(rate.snapshot(), from_millis(1000)),
+            halved_clock.debt(rate.snapshot(), from_millis(3000))
         ),
         (2000.0, 1000.0)
     );
@@ -83,11 +84,11 @@ fn ignores_invalid_peer_debts() {
 
 #[test]
 fn counts_concurrent_consumption() {
-    let (rate, clock) = single_node(1000);
+    let (rate, clock) = single_node_limiter(1000);
     std::thread::scope(|threads| {
         for _ in 0..4 {
             threads.spawn(|| (0..10_000).for_each(|_| rate.consume(&clock, from_millis(0), 3)));
         }
     });
-    assert_eq!(clock.debt(rate.mark(), from_millis(0)), 120_000.0);
+    assert_eq!(clock.debt(rate.snapshot(), from_millis(0)), 120_000.0);
 }

@@ -16,23 +16,23 @@ struct Scenario {
     /// Network delay of a report.
     delay_ms: u64,
     /// One in this many reports is lost.
-    loss_period: u64,
+    lose_one_report_in: u64,
     batch_size: u64,
 }
 
 fn scenarios() -> impl Strategy<Value = Scenario> {
     let first_report_ms = prop::collection::vec((0..40u64).prop_map(|phase| phase * STEP_MS), 2..6);
     (first_report_ms, 0..60u64, 7..50u64, prop_oneof![100..2000u64, 2000..100_000u64]).prop_map(
-        |(first_report_ms, delay_ms, loss_period, batch_size)| Scenario {
+        |(first_report_ms, delay_ms, lose_one_report_in, batch_size)| Scenario {
             first_report_ms,
             delay_ms,
-            loss_period,
+            lose_one_report_in,
             batch_size,
         },
     )
 }
 
-struct Node {
+struct SimulatedNode {
     rate: RateCounter,
     clock: RefillClock,
     /// Each peer's last reported debt, and when the report arrived.
@@ -42,17 +42,17 @@ struct Node {
 }
 
 #[derive(Debug)]
-struct Outcome {
+struct SimulationResult {
     /// Admitted units, by node and second.
     admitted_units: Vec<Vec<u64>>,
     throttled_batches: u64,
 }
 
-impl Outcome {
+impl SimulationResult {
     /// Returns the units admitted by all nodes during `seconds`, as a fraction of the limit.
     fn utilisation(&self, seconds: std::ops::Range<usize>) -> f64 {
-        let admitted: u64 = self.admitted_units.iter().flat_map(|node| &node[seconds.clone()]).sum();
-        admitted as f64 / (LIMIT_PER_SECOND * seconds.len() as u64) as f64
+        let admitted_units: u64 = self.admitted_units.iter().flat_map(|node| &node[seconds.clone()]).sum();
+        admitted_units as f64 / (LIMIT_PER_SECOND * seconds.len() as u64) as f64
     }
 }
 
@@ -60,19 +60,19 @@ impl Outcome {
 /// `is_dead` whether the node is down.
 fn simulate(
     scenario: &Scenario,
-    load: impl Fn(usize, u64) -> f64,
+    offered_load: impl Fn(usize, u64) -> f64,
     is_dead: impl Fn(usize, u64) -> bool,
-) -> Outcome {
+) -> SimulationResult {
     let node_count = scenario.first_report_ms.len();
     let clock = RefillClock::new(RateShare::compute(LIMIT_PER_SECOND, 0.0, &[], node_count), Duration::ZERO);
-    let node = |_| Node {
+    let node = |_| SimulatedNode {
         rate: RateCounter::default(),
         clock,
         peer_reports: vec![None; node_count],
         offered_units: 0.0,
     };
-    let mut nodes: Vec<Node> = (0..node_count).map(node).collect();
-    let mut outcome = Outcome {
+    let mut nodes: Vec<SimulatedNode> = (0..node_count).map(node).collect();
+    let mut simulation_result = SimulationResult {
         admitted_units: vec![vec![0; SIMULATED_SECONDS as usize]; node_count],
         throttled_batches: 0,
     };
@@ -84,7 +84,7 @@ fn simulate(
         }
         for (index, node) in nodes.iter_mut().enumerate().filter(|(index, _)| !is_dead(*index, second)) {
             if millis % REPORT_INTERVAL.as_millis() as u64 == scenario.first_report_ms[index] {
-                let debt = node.clock.debt(node.rate.mark(), now);
+                let debt = node.clock.debt(node.rate.snapshot(), now);
                 let fresh_reports = node
                     .peer_reports
                     .iter()
@@ -96,24 +96,24 @@ fn simulate(
                     .with_share(RateShare::compute(LIMIT_PER_SECOND, debt, &peer_debts, node_count), now);
                 for to in (0..node_count).filter(|to| *to != index) {
                     reports_sent += 1;
-                    if reports_sent % scenario.loss_period != 0 {
+                    if reports_sent % scenario.lose_one_report_in != 0 {
                         in_flight.push((millis + scenario.delay_ms, index, to, debt));
                     }
                 }
             }
-            node.offered_units += load(index, second) * (LIMIT_PER_SECOND * STEP_MS) as f64 / 1000.0;
+            node.offered_units += offered_load(index, second) * (LIMIT_PER_SECOND * STEP_MS) as f64 / 1000.0;
             while node.offered_units >= scenario.batch_size as f64 {
                 node.offered_units -= scenario.batch_size as f64;
-                if node.clock.throttle(node.rate.mark(), now).is_some() {
-                    outcome.throttled_batches += 1;
+                if node.clock.throttle(node.rate.snapshot(), now).is_some() {
+                    simulation_result.throttled_batches += 1;
                     continue;
                 }
                 node.rate.consume(&node.clock, now, scenario.batch_size);
-                outcome.admitted_units[index][second as usize] += scenario.batch_size;
+                simulation_result.admitted_units[index][second as usize] += scenario.batch_size;
             }
         }
     }
-    outcome
+    simulation_result
 }
 
 fn never_dead(_: usize, _: u64) -> bool {
@@ -122,12 +122,12 @@ fn never_dead(_: usize, _: u64) -> bool {
 
 /// Asserts that throughput is within 10% of the limit, over the whole run and over any ten seconds after the initial
 /// burst.
-fn assert_near_limit(outcome: &Outcome) -> Result<(), TestCaseError> {
+fn assert_near_limit(simulation_result: &SimulationResult) -> Result<(), TestCaseError> {
     let total_seconds = SIMULATED_SECONDS as usize;
     for seconds in
         (4..=total_seconds - 10).map(|from| from..from + 10).chain(std::iter::once(0..total_seconds))
     {
-        let utilisation = outcome.utilisation(seconds.clone());
+        let utilisation = simulation_result.utilisation(seconds.clone());
         prop_assert!((0.9..=1.1).contains(&utilisation), "{utilisation} of the limit in seconds {seconds:?}");
     }
     Ok(())
@@ -143,11 +143,11 @@ proptest! {
 
     #[test]
     fn saturated_nodes_get_equal_shares(scenario in scenarios()) {
-        let outcome = simulate(&scenario, |node, _| 2.0 + 4.0 * node as f64, never_dead);
-        assert_near_limit(&outcome)?;
+        let simulation_result = simulate(&scenario, |node, _| 2.0 + 4.0 * node as f64, never_dead);
+        assert_near_limit(&simulation_result)?;
         let equal_share = (LIMIT_PER_SECOND * SIMULATED_SECONDS) as f64 / scenario.first_report_ms.len() as f64;
-        for node in &outcome.admitted_units {
-            prop_assert!(node.iter().sum::<u64>() as f64 > 0.85 * equal_share, "{outcome:?}");
+        for node in &simulation_result.admitted_units {
+            prop_assert!(node.iter().sum::<u64>() as f64 > 0.85 * equal_share, "{simulation_result:?}");
         }
     }
 
@@ -159,26 +159,26 @@ proptest! {
 
     #[test]
     fn meets_small_demand_and_redistributes_rest(scenario in scenarios()) {
-        let outcome = simulate(&scenario, |node, _| if node == 0 { 10.0 } else { 0.08 }, never_dead);
-        assert_near_limit(&outcome)?;
-        let offered = 0.08 * (LIMIT_PER_SECOND * SIMULATED_SECONDS) as f64;
-        prop_assert!(outcome.admitted_units[1].iter().sum::<u64>() as f64 > 0.95 * offered);
+        let simulation_result = simulate(&scenario, |node, _| if node == 0 { 10.0 } else { 0.08 }, never_dead);
+        assert_near_limit(&simulation_result)?;
+        let offered_units = 0.08 * (LIMIT_PER_SECOND * SIMULATED_SECONDS) as f64;
+        prop_assert!(simulation_result.admitted_units[1].iter().sum::<u64>() as f64 > 0.95 * offered_units);
     }
 
     #[test]
     fn never_throttles_below_limit(scenario in scenarios(), dwell_seconds in 3..8u64) {
         let node_count = scenario.first_report_ms.len() as u64;
-        let moving = simulate(&scenario, |node, second| if second / dwell_seconds % node_count == node as u64 { 0.8 } else { 0.0 }, never_dead);
-        let on_one = simulate(&scenario, |node, _| if node == 0 { 0.95 } else { 0.0 }, never_dead);
-        let on_all = simulate(&scenario, |_, _| 0.9 / node_count as f64, never_dead);
-        prop_assert_eq!((moving.throttled_batches, on_one.throttled_batches, on_all.throttled_batches), (0, 0, 0));
+        let moving_load_result = simulate(&scenario, |node, second| if second / dwell_seconds % node_count == node as u64 { 0.8 } else { 0.0 }, never_dead);
+        let single_node_result = simulate(&scenario, |node, _| if node == 0 { 0.95 } else { 0.0 }, never_dead);
+        let even_load_result = simulate(&scenario, |_, _| 0.9 / node_count as f64, never_dead);
+        prop_assert_eq!((moving_load_result.throttled_batches, single_node_result.throttled_batches, even_load_result.throttled_batches), (0, 0, 0));
     }
 
     #[test]
     fn redistributes_share_of_dead_node(scenario in scenarios()) {
-        let outcome = simulate(&scenario, |_, _| 10.0, |node, second| node == 0 && second >= 20);
+        let simulation_result = simulate(&scenario, |_, _| 10.0, |node, second| node == 0 && second >= 20);
         for seconds in [4..20, 22..40] {
-            let utilisation = outcome.utilisation(seconds);
+            let utilisation = simulation_result.utilisation(seconds);
             prop_assert!((0.9..=1.1).contains(&utilisation), "{utilisation}");
         }
     }

@@ -16,7 +16,7 @@ pub use labels::{
     QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, TraceLabel,
 };
 pub use set_counter::SetCounter;
-pub use table::{MetricRow, Metrics, list_metrics};
+pub use table::{MetricDescription, Metrics, list_metrics};
 
 impl Metrics {
     /// Counts a rejected request by its reason.

@@ -25,7 +25,7 @@ use super::maybe_gauge::MaybeGauge;
 
 /// The description of a metric, for the manual.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MetricRow {
+pub struct MetricDescription {
     /// The name used in queries. A histogram's series add `_bucket`, `_sum` and `_count`.
     pub name: String,
     /// `counter`, `gauge` or `histogram`.
@@ -34,7 +34,7 @@ pub struct MetricRow {
     pub label_names: &'static [&'static str],
     pub help: &'static str,
     /// The name that replaces this metric, if the metric is deprecated.
-    pub renamed: Option<String>,
+    pub replacement_name: Option<String>,
 }
 
 type Seconds = Gauge<f64, AtomicU64>;
@@ -72,13 +72,13 @@ macro_rules! metrics {
         }
 
         /// Returns the descriptions of all metrics.
-        pub fn list_metrics() -> Vec<MetricRow> {
+        pub fn list_metrics() -> Vec<MetricDescription> {
             let mut rows = vec![$(row::<$type>(stringify!($name), $help),)*];
             let old = [$((row::<$old_type>(stringify!($old), ""), full_name(stringify!($renamed))),)*];
             for (row, renamed) in old {
                 let now = rows.iter().find(|now| now.name.trim_end_matches("_total") == renamed);
                 let renamed = now.map(|now| now.name.clone());
-                rows.push(MetricRow { renamed, ..row });
+                rows.push(MetricDescription { renamed, ..row });
             }
             rows
         }
@@ -234,9 +234,9 @@ impl Metrics {
 }
 
 fn build_info() -> Family<BuildLabel, Gauge> {
-    let info = Family::<BuildLabel, Gauge>::default();
-    info.get_or_create(&BuildLabel { version: env!("CARGO_PKG_VERSION") }).set(1);
-    info
+    let build_info_gauge = Family::<BuildLabel, Gauge>::default();
+    build_info_gauge.get_or_create(&BuildLabel { version: env!("CARGO_PKG_VERSION") }).set(1);
+    build_info_gauge
 }
 
 /// Returns bucket bounds that double from `min_seconds` to 131,072 times that.
@@ -282,10 +282,16 @@ impl<L: Labels, M: TypedMetric> LabelledMetric for Family<L, M> {
     const LABELS: &'static [&'static str] = L::NAMES;
 }
 
-fn row<S: LabelledMetric>(name: &str, help: &'static str) -> MetricRow {
+fn row<S: LabelledMetric>(name: &str, help: &'static str) -> MetricDescription {
     let kind = S::TYPE.as_str().to_owned();
     let suffix = if kind == "counter" { "_total" } else { "" };
-    MetricRow { name: full_name(name) + suffix, kind, label_names: S::LABELS, help, renamed: None }
+    MetricDescription {
+        name: full_name(name) + suffix,
+        kind,
+        label_names: S::LABELS,
+        help,
+        replacement_name: None,
+    }
 }
 
 #[cfg(test)]
@@ -299,8 +305,8 @@ mod tests {
         let rows = list_metrics();
         let names: BTreeSet<&str> = rows.iter().map(|row| row.name.as_str()).collect();
         assert_eq!(names.len(), rows.len(), "each once");
-        for row in rows.iter().filter(|row| row.renamed.is_none()) {
-            let MetricRow { name, kind, help, .. } = row;
+        for row in rows.iter().filter(|row| row.replacement_name.is_none()) {
+            let MetricDescription { name, kind, help, .. } = row;
             assert!(help.len() > 1 && !help.ends_with('.'), "{name}: the encoder ends each text with a stop");
             assert_eq!(kind == "counter", name.ends_with("_total"), "{name}");
             for unit in ["_ms", "_millis", "_us_", "_kb", "_percent"] {
@@ -321,9 +327,9 @@ mod tests {
         let trace = TraceLabel { trace_id: "4bf92f3577b34da6a3ce929d0e0e4736".to_owned() };
         metrics.publish_seconds.observe(0.003, None, None);
         metrics.publish_seconds.observe(0.003, Some(trace), None);
-        let line = "meridian_publish_seconds_bucket{le=\"0.0032\"} 2 # {trace_id=\"4bf92f3577b34da6a3ce929d0e0e4736\"} 0.003";
+        let expected_line = "meridian_publish_seconds_bucket{le=\"0.0032\"} 2 # {trace_id=\"4bf92f3577b34da6a3ce929d0e0e4736\"} 0.003";
         let text = metrics.encode();
-        assert!(text.lines().any(|actual| actual.starts_with(line)), "{text}");
+        assert!(text.lines().any(|actual| actual.starts_with(expected_line)), "{text}");
     }
 
     #[test]
@@ -346,12 +352,15 @@ mod tests {
         let rows = list_metrics();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let name = line.split(['{', ' ']).next().unwrap_or_default();
-            let matches_row =
-                |row: &MetricRow| name == row.name || row.kind == "histogram" && name.starts_with(&row.name);
+            let matches_row = |row: &MetricDescription| {
+                name == row.name || row.kind == "histogram" && name.starts_with(&row.name)
+            };
             assert!(rows.iter().any(matches_row), "{line}");
         }
-        let replacement_name =
-            rows.iter().find(|row| row.name == "meridian_handshakes").and_then(|row| row.renamed.clone());
+        let replacement_name = rows
+            .iter()
+            .find(|row| row.name == "meridian_handshakes")
+            .and_then(|row| row.replacement_name.clone());
         assert_eq!(replacement_name.as_deref(), Some("meridian_tls_handshakes_total"));
         let labels_of = |name: &str| rows.iter().find(|row| row.name == name).map(|row| row.label_names);
         assert_eq!(labels_of("meridian_unreached_addresses"), Some(&["node", "listener"][..]));

@@ -48,20 +48,20 @@ impl fmt::Display for Escaped<'_> {
 
 pub(super) fn write(statement: &Statement) -> String {
     let title = Escaped(&statement.title);
-    let mut page =
+    let mut html_page =
         format!("{HTML_HEAD}<title>{title}</title>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n<dl>\n");
     for (name, value) in &statement.header_fields {
-        page += &format!("<dt>{name}</dt><dd>{}</dd>\n", Escaped(value));
+        html_page += &format!("<dt>{name}</dt><dd>{}</dd>\n", Escaped(value));
     }
-    page += "</dl>\n";
+    html_page += "</dl>\n";
     for section in &statement.tables {
-        page += &render_table(section, statement);
+        html_page += &render_table(section, statement);
     }
-    page += "</main>\n<footer>\n";
+    html_page += "</main>\n<footer>\n";
     for note in &statement.footnotes {
-        page += &format!("<p>{}</p>\n", Escaped(note));
+        html_page += &format!("<p>{}</p>\n", Escaped(note));
     }
-    page + "</footer>\n</body>\n</html>\n"
+    html_page + "</footer>\n</body>\n</html>\n"
 }
 
 fn render_table(table: &Table, statement: &Statement) -> String {
@@ -69,14 +69,15 @@ fn render_table(table: &Table, statement: &Statement) -> String {
     let (heading_colspan, quantity) =
         if has_line_numbers { (2, "<th scope=\"col\" class=\"figure\">Quantity</th>") } else { (1, "") };
     let row = |row: &Row| {
-        let steps: String =
+        let pricing_steps_html: String =
             row.pricing_steps.iter().map(|step| format!("<small>{}</small>", Escaped(step))).collect();
-        let mut cells = format!("<td>{}{steps}</td>", Escaped(&row.description));
+        let mut cells_html = format!("<td>{}{pricing_steps_html}</td>", Escaped(&row.description));
         if has_line_numbers {
             let (number, quantity) = (Escaped(&row.line_number), Escaped(&row.quantity));
-            cells = format!("<td class=\"number\">{number}</td>{cells}<td class=\"figure\">{quantity}</td>");
+            cells_html =
+                format!("<td class=\"number\">{number}</td>{cells_html}<td class=\"figure\">{quantity}</td>");
         }
-        format!("<tr>{cells}<td class=\"figure\">{}</td></tr>\n", Escaped(&row.amount))
+        format!("<tr>{cells_html}<td class=\"figure\">{}</td></tr>\n", Escaped(&row.amount))
     };
     format!(
         "<table>\n<thead><tr><th scope=\"col\" colspan=\"{heading_colspan}\">{}</th>{quantity}<th scope=\"col\" class=\"figure\">{}</th></tr></thead>\n\

@@ -37,7 +37,7 @@ pub fn render(invoice: &v1::Invoice, format: Format) -> Option<InvoiceFile> {
             html::write(&Statement::from_invoice(invoice).ok()?).into_bytes(),
         ),
         Format::Pdf => ("pdf", "application/pdf", pdf::write(&Statement::from_invoice(invoice).ok()?)),
-        Format::Csv => ("csv", CSV_MEDIA_TYPE, sheet::write(invoice).ok()?),
+        Format::Csv => ("csv", CSV_MEDIA_TYPE, sheet::render_csv(invoice).ok()?),
         Format::Focus => ("focus.csv", CSV_MEDIA_TYPE, focus::write(invoice).ok()?),
     };
     let file_stem = match invoice.number.as_str() {

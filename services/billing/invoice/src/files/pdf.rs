@@ -64,15 +64,18 @@ impl TextStyle {
         let mut lines = Vec::new();
         while let Some(first_char) = text.chars().next() {
             let mut width = 0.0;
-            let overflow = text.char_indices().find(|(_, c)| {
+            let overflowing_char = text.char_indices().find(|(_, c)| {
                 width += self.width([*c]);
                 width > max_width
             });
-            let end = overflow.map_or(text.len(), |(overflow, c)| {
-                text[..overflow + c.len_utf8()].rfind(' ').unwrap_or(overflow).max(first_char.len_utf8())
+            let line_end = overflowing_char.map_or(text.len(), |(overflowing_char, c)| {
+                text[..overflowing_char + c.len_utf8()]
+                    .rfind(' ')
+                    .unwrap_or(overflowing_char)
+                    .max(first_char.len_utf8())
             });
-            lines.push(text[..end].to_owned());
-            text = text[end..].trim_ascii_start();
+            lines.push(text[..line_end].to_owned());
+            text = text[line_end..].trim_ascii_start();
         }
         lines
     }
@@ -93,25 +96,25 @@ struct PageWriter {
     /// The baseline of the last printed line.
     baseline_y: f32,
     /// Whether any character was written as its code point.
-    has_escapes: bool,
+    has_escaped_chars: bool,
     font: EmbeddedFont,
 }
 
 impl PageWriter {
     /// Replaces characters that neither font has with their code points.
     fn escape_unprintable(&mut self, text: &str) -> String {
-        let mut printable = String::new();
+        let mut printable_text = String::new();
         for c in text.chars() {
             match c {
-                '\t' | '\n' | '\r' => printable.push(' '),
-                c if win_ansi_byte(c).is_some() || pdf_font::glyph_id(c).is_some() => printable.push(c),
+                '\t' | '\n' | '\r' => printable_text.push(' '),
+                c if win_ansi_byte(c).is_some() || pdf_font::glyph_id(c).is_some() => printable_text.push(c),
                 c => {
-                    self.has_escapes = true;
-                    printable += &format!("[U+{:04X}]", u32::from(c));
+                    self.has_escaped_chars = true;
+                    printable_text += &format!("[U+{:04X}]", u32::from(c));
                 }
             }
         }
-        printable
+        printable_text
     }
 
     /// Starts a new page if less than `height` remains. Returns whether it did.
@@ -126,7 +129,7 @@ impl PageWriter {
 
     /// Prints columns of `(text, left, right, style)` side by side, wrapping each, with `amount` right-aligned on the
     /// first line.
-    fn print(&mut self, columns: &[(&str, f32, f32, TextStyle)], amount: &str) {
+    fn print_columns(&mut self, columns: &[(&str, f32, f32, TextStyle)], amount: &str) {
         let Some(&(.., style)) = columns.first() else { return };
         let wrapped_columns: Vec<_> = columns
             .iter()
@@ -161,10 +164,10 @@ impl PageWriter {
         }
     }
 
-    fn draw_rule(&mut self, gray: f32) {
+    fn draw_rule(&mut self, gray_level: f32) {
         self.baseline_y -= 5.0;
         self.page
-            .set_stroke_gray(gray)
+            .set_stroke_gray(gray_level)
             .set_line_width(0.5)
             .move_to(CONTENT_LEFT_X, self.baseline_y)
             .line_to(CONTENT_RIGHT_X, self.baseline_y)
@@ -172,7 +175,7 @@ impl PageWriter {
     }
 
     fn print_heading(&mut self, table: &Table, statement: &Statement) {
-        self.print(
+        self.print_columns(
             &[(&table.heading, CONTENT_LEFT_X, AMOUNT_COLUMN_X, BOLD_STYLE)],
             statement.currency.code(),
         );
@@ -196,7 +199,7 @@ impl PageWriter {
             } else {
                 (TEXT_COLUMN_X, QUANTITY_COLUMN_X - 8.0)
             };
-            self.print(
+            self.print_columns(
                 &[
                     (description, left, right, PLAIN_STYLE),
                     (line_number, CONTENT_LEFT_X, TEXT_COLUMN_X, FAINT_STYLE),
@@ -205,11 +208,11 @@ impl PageWriter {
                 amount,
             );
             for step in pricing_steps {
-                self.print(&[(step, TEXT_COLUMN_X, AMOUNT_COLUMN_X, SMALL_STYLE)], "");
+                self.print_columns(&[(step, TEXT_COLUMN_X, AMOUNT_COLUMN_X, SMALL_STYLE)], "");
             }
             self.draw_rule(0.85);
         }
-        self.print(&[("Total", CONTENT_LEFT_X, AMOUNT_COLUMN_X, BOLD_STYLE)], &statement.total);
+        self.print_columns(&[("Total", CONTENT_LEFT_X, AMOUNT_COLUMN_X, BOLD_STYLE)], &statement.total);
     }
 }
 
@@ -238,13 +241,13 @@ fn lay_out(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
         finished_pages: Vec::new(),
         page: Content::new(),
         baseline_y: CONTENT_TOP_Y,
-        has_escapes: false,
+        has_escaped_chars: false,
         font: EmbeddedFont::default(),
     };
-    writer.print(&[(&statement.title, CONTENT_LEFT_X, CONTENT_RIGHT_X, TITLE_STYLE)], "");
+    writer.print_columns(&[(&statement.title, CONTENT_LEFT_X, CONTENT_RIGHT_X, TITLE_STYLE)], "");
     writer.baseline_y -= 12.0;
     for (name, value) in &statement.header_fields {
-        writer.print(
+        writer.print_columns(
             &[
                 (value, CONTENT_LEFT_X + 64.0, CONTENT_RIGHT_X, PLAIN_STYLE),
                 (name, CONTENT_LEFT_X, CONTENT_LEFT_X + 64.0, FAINT_STYLE),
@@ -259,9 +262,9 @@ fn lay_out(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
     let escape_note = "[U+…] is the Unicode code point of a character that this font cannot display. The HTML version of \
      the invoice shows the character.";
     for note in
-        statement.footnotes.iter().map(String::as_str).chain(writer.has_escapes.then_some(escape_note))
+        statement.footnotes.iter().map(String::as_str).chain(writer.has_escaped_chars.then_some(escape_note))
     {
-        writer.print(&[(note, CONTENT_LEFT_X, CONTENT_RIGHT_X, SMALL_STYLE)], "");
+        writer.print_columns(&[(note, CONTENT_LEFT_X, CONTENT_RIGHT_X, SMALL_STYLE)], "");
     }
 
     let title = writer.escape_unprintable(&statement.title);

@@ -38,21 +38,27 @@ pub(super) fn glyph_id(character: char) -> Option<u16> {
     let code_point = u16::try_from(u32::from(character)).ok()?;
     let cmap = table_byte_offset(b"cmap");
     let subtable = cmap + read_byte_offset(cmap + 8);
-    let array_bytes = usize::from(read_u16(subtable + 6));
-    let end = (subtable + 14..).step_by(2).take(array_bytes / 2).find(|end| read_u16(*end) >= code_point)?;
-    let [start, delta, range] = [1, 2, 3].map(|array| end + 2 + array * array_bytes);
-    let index = code_point.checked_sub(read_u16(start))?;
+    let segment_array_bytes = usize::from(read_u16(subtable + 6));
+    let end_code_offset = (subtable + 14..)
+        .step_by(2)
+        .take(segment_array_bytes / 2)
+        .find(|end_code_offset| read_u16(*end_code_offset) >= code_point)?;
+    let [start_code_offset, delta, range] =
+        [1, 2, 3].map(|array| end_code_offset + 2 + array * segment_array_bytes);
+    let index_in_segment = code_point.checked_sub(read_u16(start_code_offset))?;
     let glyph = match usize::from(read_u16(range)) {
         0 => code_point,
-        offset => Some(read_u16(range + offset + 2 * usize::from(index))).filter(|glyph| *glyph != 0)?,
+        offset => {
+            Some(read_u16(range + offset + 2 * usize::from(index_in_segment))).filter(|glyph| *glyph != 0)?
+        }
     };
     Some(glyph.wrapping_add(read_u16(delta))).filter(|glyph| *glyph != 0)
 }
 
 /// The advance of a glyph, in thousandths of the font size.
 pub(super) fn glyph_width(glyph: u16) -> f32 {
-    let last_metric = read_u16(table_byte_offset(b"hhea") + 34) - 1;
-    f32::from(read_u16(table_byte_offset(b"hmtx") + 4 * usize::from(glyph.min(last_metric)))) * 1000.0
+    let last_metric_index = read_u16(table_byte_offset(b"hhea") + 34) - 1;
+    f32::from(read_u16(table_byte_offset(b"hmtx") + 4 * usize::from(glyph.min(last_metric_index)))) * 1000.0
         / UNITS_PER_EM
 }
 
@@ -78,19 +84,20 @@ impl EmbeddedFont {
             return None;
         }
         let [font, descendant, descriptor, file, to_unicode] = [(); 5].map(|()| next_ref.bump());
-        let identity = SystemInfo { registry: Str(b"Adobe"), ordering: Str(b"Identity"), supplement: 0 };
+        let identity_system_info =
+            SystemInfo { registry: Str(b"Adobe"), ordering: Str(b"Identity"), supplement: 0 };
         pdf.type0_font(font)
             .base_font(FONT_NAME)
             .encoding_predefined(Name(b"Identity-H"))
             .descendant_font(descendant)
             .to_unicode(to_unicode);
-        let mut unicode_map = UnicodeCmap::<u16>::new(Name(b"Custom"), identity);
+        let mut unicode_map = UnicodeCmap::<u16>::new(Name(b"Custom"), identity_system_info);
         {
             let mut cid_font = pdf.cid_font(descendant);
             cid_font
                 .subtype(CidFontType::Type2)
                 .base_font(FONT_NAME)
-                .system_info(identity)
+                .system_info(identity_system_info)
                 .font_descriptor(descriptor)
                 .cid_to_gid_map_predefined(Name(b"Identity"));
             let mut widths = cid_font.widths();

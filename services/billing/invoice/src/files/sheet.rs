@@ -39,7 +39,7 @@ impl CsvSheet {
         &mut self,
         cells: impl IntoIterator<Item = Cell<'a>>,
     ) -> Result<(), ApiError> {
-        let escape = |cell| match cell {
+        let escape_formula = |cell| match cell {
             Cell::Text(text)
                 if text.trim_start_matches(' ').starts_with(['=', '+', '-', '@', '\t', '\r', '\n']) =>
             {
@@ -48,14 +48,15 @@ impl CsvSheet {
             Cell::Text(text) => text.to_owned(),
             Cell::Number(number) => number,
         };
-        self.0.write_record(cells.into_iter().map(escape)).map_err(csv_error)
+        self.0.write_record(cells.into_iter().map(escape_formula)).map_err(csv_error)
     }
 
-    /// Builds a CSV file with the given header, calling `row` for each tenant share.
+    /// Builds a CSV file with the header `columns`, calling `write_share_row` for each tenant's share of each invoice
+    /// line.
     pub(super) fn build<'a>(
         invoice: &v1::Invoice,
         columns: impl IntoIterator<Item = &'a str>,
-        mut row: impl FnMut(&mut Self, ShareEntry) -> Result<(), ApiError>,
+        mut write_share_row: impl FnMut(&mut Self, ShareEntry) -> Result<(), ApiError>,
     ) -> Result<Vec<u8>, ApiError> {
         let mut builder = csv::WriterBuilder::new();
         builder.terminator(csv::Terminator::CRLF);
@@ -66,7 +67,7 @@ impl CsvSheet {
         let unknown_tenant = v1::InvoiceTenant::default();
         for (wire_line, line) in invoice.lines.iter().zip(&Line::parse_all(invoice)?) {
             for (tenant, share) in &line.tenant_shares {
-                let entry = ShareEntry {
+                let share_entry = ShareEntry {
                     wire_line,
                     line,
                     tenant: tenants.get(&tenant.0).copied().unwrap_or(&unknown_tenant),
@@ -74,14 +75,14 @@ impl CsvSheet {
                     quantity: line.format_quantity(share.raw_quantity),
                     amount: currency.format(share.amount),
                 };
-                row(&mut sheet, entry)?;
+                write_share_row(&mut sheet, share_entry)?;
             }
         }
         sheet.0.into_inner().map_err(csv_error)
     }
 }
 
-pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
+pub(super) fn render_csv(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
     let mut tenants_per_label: BTreeMap<&str, usize> = BTreeMap::new();
     for key in invoice.tenants.iter().flat_map(|tenant| tenant.labels.keys()) {
         *tenants_per_label.entry(key).or_default() += 1;
@@ -118,8 +119,8 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
                 Number(entry.amount),
                 Text(&invoice.currency),
             ];
-            let label = |key: &&str| Text(tenant.labels.get(*key).map_or("", String::as_str));
-            sheet.write_row(cells.into_iter().chain(label_keys.iter().map(label)))
+            let to_label_cell = |key: &&str| Text(tenant.labels.get(*key).map_or("", String::as_str));
+            sheet.write_row(cells.into_iter().chain(label_keys.iter().map(to_label_cell)))
         },
     )
 }

@@ -7,7 +7,7 @@ use meridian_rating::{Amount, Currency, Day};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
-use crate::line::{amount, parse_field};
+use crate::line::{parse_amount, parse_field};
 
 pub(super) struct Statement {
     pub(super) title: String,
@@ -58,15 +58,17 @@ impl Statement {
             ("Total", format!("{} {currency}", invoice.total)),
         ];
 
-        let row = |line: &v1::InvoiceLine| Row {
+        let to_table_row = |line: &v1::InvoiceLine| Row {
             line_number: line.number.to_string(),
             description: line.description.clone(),
             pricing_steps: line.steps.clone(),
             quantity: format!("{} {}", line.quantity, line.unit).trim().to_owned(),
             amount: line.amount.clone(),
         };
-        let mut tables =
-            vec![Table { heading: "Lines".to_owned(), rows: invoice.lines.iter().map(row).collect() }];
+        let mut tables = vec![Table {
+            heading: "Lines".to_owned(),
+            rows: invoice.lines.iter().map(to_table_row).collect(),
+        }];
         tables.extend(label_tables(invoice, currency)?);
 
         let mut footnotes = vec![
@@ -98,25 +100,29 @@ impl Statement {
 }
 
 fn label_tables(invoice: &v1::Invoice, currency: Currency) -> Result<Vec<Table>, ApiError> {
-    let total = amount(currency, &invoice.total)?;
+    let total = parse_amount(currency, &invoice.total)?;
     let mut amounts_by_label: BTreeMap<(bool, &str), BTreeMap<&str, Amount>> = BTreeMap::new();
     for tenant in &invoice.tenants {
-        let share = amount(currency, &tenant.amount)?;
+        let tenant_amount = parse_amount(currency, &tenant.amount)?;
         for (key, value) in &tenant.labels {
-            *amounts_by_label.entry((key != "project", key)).or_default().entry(value).or_default() += share;
+            *amounts_by_label.entry((key != "project", key)).or_default().entry(value).or_default() +=
+                tenant_amount;
         }
     }
-    let table = |((_, key), values): ((bool, &str), BTreeMap<&str, Amount>)| {
-        let unlabelled_amount = total - values.values().copied().sum();
-        let mut values = Vec::from_iter(values);
-        values.sort_by_key(|(_, amount)| Reverse(*amount));
-        values.extend((unlabelled_amount != Amount::ZERO).then_some(("(none)", unlabelled_amount)));
-        let row = |(value, amount): (&str, Amount)| Row {
+    let build_label_table = |((_, key), amounts_by_value): ((bool, &str), BTreeMap<&str, Amount>)| {
+        let unlabelled_amount = total - amounts_by_value.values().copied().sum();
+        let mut amounts_by_value = Vec::from_iter(amounts_by_value);
+        amounts_by_value.sort_by_key(|(_, amount)| Reverse(*amount));
+        amounts_by_value.extend((unlabelled_amount != Amount::ZERO).then_some(("(none)", unlabelled_amount)));
+        let to_table_row = |(value, amount): (&str, Amount)| Row {
             description: value.to_owned(),
             amount: currency.format(amount),
             ..Row::default()
         };
-        Table { heading: format!("Cost by {key}"), rows: values.into_iter().map(row).collect() }
+        Table {
+            heading: format!("Cost by {key}"),
+            rows: amounts_by_value.into_iter().map(to_table_row).collect(),
+        }
     };
-    Ok(amounts_by_label.into_iter().map(table).collect())
+    Ok(amounts_by_label.into_iter().map(build_label_table).collect())
 }

@@ -8,34 +8,41 @@ use meridian_wire::{Reason, v1};
 use proptest::prelude::*;
 
 use crate::harness::{
-    CENT_CARD, FULL_CARD, SEARCH, SHOP, TestCluster, US, busy_cluster, cents, day_start, lines, month,
-    organisation, tenants,
+    CENT_CARD, FULL_CARD, SEARCH, SHOP, TestCluster, US, busy_cluster, day_start, line_summaries, month,
+    organisation, parse_cents, tenant_summaries,
 };
 
 #[test]
 fn bills_late_usage_once_with_original_card_version() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
+    cluster.advance_to("01-09").report_requests(SHOP, 100).advance_to("02-01").seal(1, "01");
     // Replace the card, as if it had been deleted and recreated.
     cluster.put_rate_card("list", &CENT_CARD.replace("0.01", "0.09"));
-    cluster.advance_to("02-02").requests(SHOP, 1).report(US, day_start("01-31"), 30, 25).advance_to("04-01");
-    assert_eq!(lines(&cluster.draft(1, "03")), [""; 0], "the adjustment is on February's invoice");
+    cluster
+        .advance_to("02-02")
+        .report_requests(SHOP, 1)
+        .report(US, day_start("01-31"), 30, 25)
+        .advance_to("04-01");
+    assert_eq!(line_summaries(&cluster.draft(1, "03")), [""; 0], "the adjustment is on February's invoice");
     let february = cluster.seal(1, "02");
-    assert_eq!(lines(&february), ["Requests 0.09", "Adjustment for 2026-01: Requests 0.25"]);
-    assert_eq!(tenants(&february), ["shop 0.09", "search 0.25"]);
-    assert_eq!(lines(&cluster.draft(1, "03")), [""; 0]);
+    assert_eq!(line_summaries(&february), ["Requests 0.09", "Adjustment for 2026-01: Requests 0.25"]);
+    assert_eq!(tenant_summaries(&february), ["shop 0.09", "search 0.25"]);
+    assert_eq!(line_summaries(&cluster.draft(1, "03")), [""; 0]);
 }
 
 #[test]
 fn late_usage_covered_by_minimum_costs_nothing() {
     let mut cluster =
         TestCluster::new(&CENT_CARD.replacen("[[period]]", "[[period]]\nuntil = 2026-01-31\nminimum = 5", 1));
-    assert!(cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01").early);
-    assert_eq!(unbilled_months(&cluster.advance_to("01-20").requests(SHOP, 300).ledger, 1, month("01")), []);
+    assert!(cluster.advance_to("01-09").report_requests(SHOP, 100).seal(1, "01").early);
+    assert_eq!(
+        unbilled_months(&cluster.advance_to("01-20").report_requests(SHOP, 300).ledger, 1, month("01")),
+        []
+    );
     let expected_adjustments =
         ["Adjustment for 2026-01: Requests 3.00", "Adjustment for 2026-01: Monthly minimum -3.00"];
-    assert_eq!(lines(&cluster.draft(1, "02")), expected_adjustments);
-    assert_eq!(unbilled_months(&cluster.requests(SHOP, 101).ledger, 1, month("01")), [month("02")]);
+    assert_eq!(line_summaries(&cluster.draft(1, "02")), expected_adjustments);
+    assert_eq!(unbilled_months(&cluster.report_requests(SHOP, 101).ledger, 1, month("01")), [month("02")]);
     assert_eq!(cluster.draft(1, "02").total, "0.01");
 }
 
@@ -50,23 +57,27 @@ fn bills_late_usage_of_skipped_month_once_priced() {
         check_sealable(&cluster.advance_to("05-01").ledger, 1, month("04")).unwrap_err().reason,
         Reason::MonthOpen
     );
-    assert_eq!(lines(&cluster.seal(1, "03")), ["Adjustment for 2026-01: Requests 0.25"]);
-    assert_eq!(lines(&cluster.draft(1, "04")), [""; 0]);
+    assert_eq!(line_summaries(&cluster.seal(1, "03")), ["Adjustment for 2026-01: Requests 0.25"]);
+    assert_eq!(line_summaries(&cluster.draft(1, "04")), [""; 0]);
 }
 
 #[test]
 fn credit_notes_cannot_exceed_remaining_amount() {
     let mut cluster =
         TestCluster::new(&format!("{CENT_CARD}[[credit]]\nname = \"gift\"\nfrom = 2026-01-01\namount = 1"));
-    cluster.advance_to("01-09").requests(SHOP, 200).requests(SEARCH, 100).publish_bytes(SHOP, 100);
+    cluster
+        .advance_to("01-09")
+        .report_requests(SHOP, 200)
+        .report_requests(SEARCH, 100)
+        .publish_bytes(SHOP, 100);
     assert_eq!(cluster.advance_to("02-01").seal(1, "01").total, "3.00");
-    let first_note = cluster.credit("INV-000001", 2, "1", "outage").unwrap();
+    let first_note = cluster.issue_credit_note("INV-000001", 2, "1", "outage").unwrap();
     assert_eq!(
-        (lines(&first_note), first_note.total.as_str()),
+        (line_summaries(&first_note), first_note.total.as_str()),
         (vec!["Correction: Requests -1.00".to_owned()], "-1.00")
     );
-    assert_eq!(tenants(&first_note), ["shop -0.67", "search -0.33"]);
-    assert_eq!(cluster.credit("inv-000001", 2, "1.00", "outage"), Ok(first_note));
+    assert_eq!(tenant_summaries(&first_note), ["shop -0.67", "search -0.33"]);
+    assert_eq!(cluster.issue_credit_note("inv-000001", 2, "1.00", "outage"), Ok(first_note));
 
     for (invoice, line, amount, reason, expected) in [
         ("INV-000001", 1, "1.01", "x", "1.00 USD can still be credited on line 1"),
@@ -80,19 +91,23 @@ fn credit_notes_cannot_exceed_remaining_amount() {
         ("CN-000001", 0, "", "x", "is a credit note"),
         ("INV-000002", 0, "", "x", "does not exist; run `meridian invoice list`"),
     ] {
-        let error = cluster.credit(invoice, line, amount, reason).unwrap_err();
+        let error = cluster.issue_credit_note(invoice, line, amount, reason).unwrap_err();
         assert!(error.message.contains(expected), "{error}");
     }
 
-    let remainder_note = cluster.credit("INV-000001", 0, "", "goodwill").unwrap();
+    let remainder_note = cluster.issue_credit_note("INV-000001", 0, "", "goodwill").unwrap();
     let expected_lines =
         ["Correction: Ingress -1.00", "Correction: Requests -2.00", "Correction: Credit: gift 1.00"];
-    assert_eq!(lines(&remainder_note), expected_lines);
-    assert_eq!(cluster.credit("INV-000001", 0, "", "goodwill"), Ok(remainder_note));
+    assert_eq!(line_summaries(&remainder_note), expected_lines);
+    assert_eq!(cluster.issue_credit_note("INV-000001", 0, "", "goodwill"), Ok(remainder_note));
     assert!(
-        cluster.credit("INV-000001", 1, "0.01", "more").unwrap_err().message.contains("no remaining amount")
+        cluster
+            .issue_credit_note("INV-000001", 1, "0.01", "more")
+            .unwrap_err()
+            .message
+            .contains("no remaining amount")
     );
-    assert_eq!(lines(&cluster.draft(1, "02")), [""; 0], "a credited amount is not billed again");
+    assert_eq!(line_summaries(&cluster.draft(1, "02")), [""; 0], "a credited amount is not billed again");
 }
 
 #[test]
@@ -102,13 +117,13 @@ fn unbilled_cost_error_names_month_to_seal_after_early_seal() {
         check_fully_billed(&cluster.ledger, 1, month(month_name)).err().map(|error| error.message)
     };
     assert!(
-        error_message(cluster.advance_to("01-09").requests(SHOP, 100), "01")
+        error_message(cluster.advance_to("01-09").report_requests(SHOP, 100), "01")
             .unwrap()
             .contains("seal 2026-01 (the current")
     );
     cluster.seal(1, "01");
     assert!(
-        error_message(cluster.requests(SHOP, 7), "01")
+        error_message(cluster.report_requests(SHOP, 7), "01")
             .unwrap()
             .contains("seal 2026-02 with --early once that month has started")
     );
@@ -117,14 +132,14 @@ fn unbilled_cost_error_names_month_to_seal_after_early_seal() {
     assert!(error_message(&without_card, "01").is_some());
 
     cluster.put_organisation(organisation(1, "acme", "list", &[]));
-    assert_eq!(cluster.advance_to("02-01").requests(SHOP, 50).seal(1, "02").total, "0.07");
+    assert_eq!(cluster.advance_to("02-01").report_requests(SHOP, 50).seal(1, "02").total, "0.07");
     assert_eq!(error_message(&cluster, "02"), None);
 }
 
 #[test]
 fn name_resolves_to_deleted_organisation_for_its_months() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").add_fact(Fact::OrganisationDeleted(1));
+    cluster.advance_to("01-09").add_billing_fact(Fact::OrganisationDeleted(1));
     cluster.advance_to("02-01").put_organisation(organisation(2, "acme", "list", &[]));
     let month_name = |month_name: &str| {
         let invoice_ref =
@@ -138,20 +153,23 @@ fn name_resolves_to_deleted_organisation_for_its_months() {
 fn billed_totals(invoices: &[v1::Invoice]) -> BTreeMap<(String, u32), (i64, i64)> {
     let mut sums: BTreeMap<_, (i64, i64)> = BTreeMap::new();
     for invoice in invoices {
-        assert_eq!(invoice.lines.iter().map(|line| cents(&line.amount)).sum::<i64>(), cents(&invoice.total));
         assert_eq!(
-            invoice.tenants.iter().map(|tenant| cents(&tenant.amount)).sum::<i64>(),
-            cents(&invoice.total)
+            invoice.lines.iter().map(|line| parse_cents(&line.amount)).sum::<i64>(),
+            parse_cents(&invoice.total)
+        );
+        assert_eq!(
+            invoice.tenants.iter().map(|tenant| parse_cents(&tenant.amount)).sum::<i64>(),
+            parse_cents(&invoice.total)
         );
         for line in &invoice.lines {
             assert_eq!(
-                line.shares.iter().map(|share| cents(&share.amount)).sum::<i64>(),
-                cents(&line.amount)
+                line.shares.iter().map(|share| parse_cents(&share.amount)).sum::<i64>(),
+                parse_cents(&line.amount)
             );
             for share in &line.shares {
-                let key = [&line.first_day[..], &line.meter, &line.region, &line.name].join(" ");
-                let sum = sums.entry((key, share.tenant_id)).or_default();
-                *sum = (sum.0 + cents(&share.amount), sum.1 + share.counted.parse().unwrap_or(0));
+                let line_key = [&line.first_day[..], &line.meter, &line.region, &line.name].join(" ");
+                let sum = sums.entry((line_key, share.tenant_id)).or_default();
+                *sum = (sum.0 + parse_cents(&share.amount), sum.1 + share.counted.parse().unwrap_or(0));
             }
         }
     }
@@ -170,18 +188,18 @@ proptest! {
         notes in prop::collection::vec((0..8u32, prop::option::of(1..400u32)), 0..6),
     ) {
         let (mut cluster, _) = busy_cluster();
-        let mut all = vec![v1::Invoice::clone(cluster.ledger.facts().invoice(number).unwrap())];
-        prop_assert!(cents(&all[0].total) > 0);
+        let mut documents = vec![v1::Invoice::clone(cluster.ledger.facts().invoice(number).unwrap())];
+        prop_assert!(parse_cents(&documents[0].total) > 0);
         for (index, (line, amount)) in notes.into_iter().chain([(0, None)]).enumerate() {
             let amount = amount.map(|cents| format!("{}.{:02}", cents / 100, cents % 100)).unwrap_or_default();
-            all.extend(cluster.credit(number, line, &amount, &format!("reason {index}")));
+            documents.extend(cluster.issue_credit_note(number, line, &amount, &format!("reason {index}")));
         }
-        let remaining = billed_totals(&all);
-        prop_assert!(remaining.values().all(|(cents, _)| *cents == 0), "{remaining:?}");
+        let net_totals = billed_totals(&documents);
+        prop_assert!(net_totals.values().all(|(cents, _)| *cents == 0), "{net_totals:?}");
         for by in ["tenant", "meter", "stream", "day"] {
             let request = v1::GetCostRequest { by: by.to_owned(), ..Default::default() };
-            let cost = meridian_invoice::cost_report(&cluster.ledger, &request, all[0].month.parse().unwrap(), &|_| true);
-            prop_assert!(cost.unwrap().rows.iter().all(|row| cents(&row.amount) == 0), "{by}");
+            let cost = meridian_invoice::cost_report(&cluster.ledger, &request, documents[0].month.parse().unwrap(), &|_| true);
+            prop_assert!(cost.unwrap().rows.iter().all(|row| parse_cents(&row.amount) == 0), "{by}");
         }
     }
 

@@ -5,7 +5,7 @@ use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
 use crate::harness::{
-    CENT_CARD, EU, LAB, SEARCH, SHOP, TestCluster, busy_cluster, cents, day_start, month, organisation,
+    CENT_CARD, EU, LAB, SEARCH, SHOP, TestCluster, busy_cluster, day_start, month, organisation, parse_cents,
 };
 
 fn query_cost(
@@ -29,8 +29,8 @@ fn format_rows(response: &v1::GetCostResponse) -> String {
 fn attributes_cost_by_each_dimension() {
     let mut cluster = TestCluster::new(CENT_CARD);
     cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, SEARCH, LAB]));
-    cluster.advance_to("01-09").requests(SHOP, 100).report(EU, day_start("01-09"), 21, 20);
-    cluster.advance_to("01-10").requests(LAB, 400).publish_bytes(SEARCH, 3);
+    cluster.advance_to("01-09").report_requests(SHOP, 100).report(EU, day_start("01-09"), 21, 20);
+    cluster.advance_to("01-10").report_requests(LAB, 400).publish_bytes(SEARCH, 3);
     for (group_by, expected) in [
         ("", "acme=5.23"),
         ("tenant", "lab=4.00 shop=1.20 search=0.03"),
@@ -52,16 +52,16 @@ fn attributes_cost_by_each_dimension() {
 #[test]
 fn cost_report_notes_late_usage_of_sealed_month() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01");
+    cluster.advance_to("01-09").report_requests(SHOP, 100).seal(1, "01");
     assert_eq!(query_cost(&cluster, "01", "").unwrap().left_out, [""; 0]);
-    let response = query_cost(cluster.advance_to("01-10").requests(SHOP, 25), "01", "").unwrap();
-    let prefix = "organisation acme: usage worth 0.25 USD arrived after 2026-01 was sealed, and";
+    let response = query_cost(cluster.advance_to("01-10").report_requests(SHOP, 25), "01", "").unwrap();
+    let expected_prefix = "organisation acme: usage worth 0.25 USD arrived after 2026-01 was sealed, and";
     assert_eq!(format_rows(&response), "acme=1.00");
-    assert_eq!(response.left_out, [format!("{prefix} will be billed on the next invoice")]);
+    assert_eq!(response.left_out, [format!("{expected_prefix} will be billed on the next invoice")]);
     cluster.advance_to("03-01").seal(1, "02");
     assert_eq!(
         query_cost(&cluster, "01", "").unwrap().left_out,
-        [format!("{prefix} is billed on invoice INV-000002 for 2026-02")]
+        [format!("{expected_prefix} is billed on invoice INV-000002 for 2026-02")]
     );
 }
 
@@ -70,7 +70,7 @@ fn cost_report_hides_detail_of_tenant_that_joined_mid_month() {
     let mut cluster = TestCluster::new(CENT_CARD);
     cluster.advance_to("01-05").report(EU, day_start("01-05"), 41, 9);
     cluster.advance_to("01-09").put_organisation(organisation(1, "acme", "list", &[SHOP, LAB]));
-    cluster.requests(LAB, 100).requests(SHOP, 5);
+    cluster.report_requests(LAB, 100).report_requests(SHOP, 5);
     assert_eq!(format_rows(&query_cost(&cluster, "01", "stream").unwrap()), "=1.00 shop/a=0.05");
     assert_eq!(format_rows(&query_cost(&cluster, "01", "principal").unwrap()), "=1.00 key:ann=0.05");
 }
@@ -78,27 +78,28 @@ fn cost_report_hides_detail_of_tenant_that_joined_mid_month() {
 #[test]
 fn forecast_needs_one_metered_day() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("04-01").requests(SHOP, 100);
-    let forecast = |now| budget_status(&cluster.ledger, 1, &v1::Budget::default(), Timestamp(now)).forecast;
-    assert_eq!([forecast(day_start("04-02").0 - 1), forecast(day_start("04-02").0)], ["", "30.00"]);
+    cluster.advance_to("04-01").report_requests(SHOP, 100);
+    let forecast_at =
+        |now| budget_status(&cluster.ledger, 1, &v1::Budget::default(), Timestamp(now)).forecast;
+    assert_eq!([forecast_at(day_start("04-02").0 - 1), forecast_at(day_start("04-02").0)], ["", "30.00"]);
 }
 
 #[test]
 fn breakdowns_sum_to_invoices_minus_credit_notes() {
     let (mut cluster, february) = busy_cluster();
-    cluster.credit(&february.number, 0, "1.01", "outage").unwrap();
-    cluster.advance_to("03-09").requests(SHOP, 77);
-    let january_cents = cents(&query_cost(&cluster, "01", "").unwrap().totals["EUR"]);
+    cluster.issue_credit_note(&february.number, 0, "1.01", "outage").unwrap();
+    cluster.advance_to("03-09").report_requests(SHOP, 77);
+    let january_cents = parse_cents(&query_cost(&cluster, "01", "").unwrap().totals["EUR"]);
     for (month_name, total) in [
         ("01", january_cents),
-        ("02", cents(&february.total) - 101),
-        ("03", cents(&cluster.draft(1, "03").total)),
+        ("02", parse_cents(&february.total) - 101),
+        ("03", parse_cents(&cluster.draft(1, "03").total)),
     ] {
         for group_by in "organisation tenant stream region principal meter day project team".split(' ') {
             let response = query_cost(&cluster, month_name, group_by).unwrap();
-            let sum: i64 = response.rows.iter().map(|row| cents(&row.amount)).sum();
+            let total_cents: i64 = response.rows.iter().map(|row| parse_cents(&row.amount)).sum();
             assert_eq!(
-                (sum, cents(&response.totals["EUR"]), response.sealed),
+                (total_cents, parse_cents(&response.totals["EUR"]), response.sealed),
                 (total, total, month_name != "03"),
                 "{month_name} {group_by}"
             );
@@ -114,7 +115,7 @@ fn separates_currencies_and_hides_other_organisations() {
     hidden_organisation.labels.insert("hidden".to_owned(), "yes".to_owned());
     cluster.put_organisation(hidden_organisation);
     cluster.put_organisation(organisation(3, "unpriced", "", &[]));
-    cluster.requests(SHOP, 5).requests(SEARCH, 6).requests(LAB, 7);
+    cluster.report_requests(SHOP, 5).report_requests(SEARCH, 6).report_requests(LAB, 7);
 
     let mut request = v1::GetCostRequest { by: "tenant".to_owned(), page_size: 2, ..Default::default() };
     let first_page = cost_report(&cluster.ledger, &request, month("01"), &|_| true).unwrap();
@@ -148,8 +149,8 @@ fn separates_currencies_and_hides_other_organisations() {
 #[test]
 fn budget_reports_spend_and_forecast() {
     let mut cluster = TestCluster::new(&CENT_CARD.replacen("[[period]]", "[[period]]\nminimum = 5", 1));
-    cluster.advance_to("04-02").requests(SHOP, 300).requests(SEARCH, 100);
-    let summary = |cluster: &TestCluster, amount: &str, team: Option<&str>, thresholds: &[u32]| {
+    cluster.advance_to("04-02").report_requests(SHOP, 300).report_requests(SEARCH, 100);
+    let summarise_budget = |cluster: &TestCluster, amount: &str, team: Option<&str>, thresholds: &[u32]| {
         let labels = team.map(|team| ("team".to_owned(), team.to_owned())).into_iter().collect();
         let budget = v1::Budget {
             amount: amount.to_owned(),
@@ -161,11 +162,14 @@ fn budget_reports_spend_and_forecast() {
         format!("{} {} {} {}", status.currency, status.spent, status.forecast, status.reached)
     };
     // A third of April has passed, so the forecast triples the usage but not the minimum.
-    assert_eq!(summary(&cluster, "6.25", None, &[]), "USD 5.00 12.00 80");
-    assert_eq!(summary(&cluster, "6.26", None, &[]), "USD 5.00 12.00 0");
-    assert_eq!(summary(&cluster, "1", Some("blue"), &[50, 125, 200]), "USD 1.25 3.00 125");
-    assert_eq!(summary(&cluster, "999999999999999999", Some("green"), &[u32::MAX]), "USD 0.00 0.00 0");
+    assert_eq!(summarise_budget(&cluster, "6.25", None, &[]), "USD 5.00 12.00 80");
+    assert_eq!(summarise_budget(&cluster, "6.26", None, &[]), "USD 5.00 12.00 0");
+    assert_eq!(summarise_budget(&cluster, "1", Some("blue"), &[50, 125, 200]), "USD 1.25 3.00 125");
+    assert_eq!(
+        summarise_budget(&cluster, "999999999999999999", Some("green"), &[u32::MAX]),
+        "USD 0.00 0.00 0"
+    );
     let mut unpriced_cluster = TestCluster::new(CENT_CARD);
     unpriced_cluster.put_organisation(organisation(1, "acme", "", &[SHOP]));
-    assert_eq!(summary(&unpriced_cluster, "1", None, &[]), "   0");
+    assert_eq!(summarise_budget(&unpriced_cluster, "1", None, &[]), "   0");
 }

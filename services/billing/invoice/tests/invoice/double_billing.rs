@@ -8,7 +8,8 @@ use meridian_wire::v1::billing_fact::Fact;
 use proptest::prelude::*;
 
 use crate::harness::{
-    CENT_CARD, SEARCH, SHOP, TestCluster, US, cents, day_start, lines, month, organisation, tenants,
+    CENT_CARD, SEARCH, SHOP, TestCluster, US, day_start, line_summaries, month, organisation, parse_cents,
+    tenant_summaries,
 };
 
 /// A volume-priced card: 100 requests cost 5.00, and 101 cost 1.01.
@@ -26,26 +27,28 @@ tiers = [{ up_to = 100, price = 0.05 }, { price = 0.01 }]
 #[test]
 fn rest_of_billed_day_goes_to_original_organisation() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01");
+    cluster.advance_to("01-09").report_requests(SHOP, 100).seal(1, "01");
     cluster.put_organisation(organisation(1, "acme", "list", &[SEARCH]));
     cluster.put_organisation(organisation(2, "other", "list", &[SHOP]));
-    cluster.requests(SHOP, 20).advance_to("01-10").requests(SHOP, 3);
-    assert_eq!(tenants(&cluster.draft(1, "02")), ["shop 0.20"]);
+    cluster.report_requests(SHOP, 20).advance_to("01-10").report_requests(SHOP, 3);
+    assert_eq!(tenant_summaries(&cluster.draft(1, "02")), ["shop 0.20"]);
     assert_eq!(cluster.draft(2, "01").total, "0.03");
 }
 
 #[test]
 fn recreated_organisation_is_not_billed_again() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01");
-    cluster.add_fact(Fact::OrganisationDeleted(1));
+    cluster.advance_to("01-09").report_requests(SHOP, 100).seal(1, "01");
+    cluster.add_billing_fact(Fact::OrganisationDeleted(1));
     cluster.put_organisation(organisation(2, "acme", "list", &[SHOP]));
-    assert_eq!(cluster.requests(SHOP, 20).seal(2, "01").total, "0.00");
+    assert_eq!(cluster.report_requests(SHOP, 20).seal(2, "01").total, "0.00");
     let mut response = v1::GetReconciliationResponse::default();
     reconcile(&cluster.ledger, month("01"), &mut response);
     let [difference] = &response.differences[..] else { panic!("{response:?}") };
     assert!(
-        ["differs: 120", "show 100", "was deleted"].iter().all(|fragment| difference.message.contains(fragment)),
+        ["differs: 120", "show 100", "was deleted"]
+            .iter()
+            .all(|fragment| difference.message.contains(fragment)),
         "{difference:?}"
     );
 }
@@ -53,12 +56,12 @@ fn recreated_organisation_is_not_billed_again() {
 #[test]
 fn adjustment_does_not_repeat_credit_note_refund() {
     let mut cluster = TestCluster::new(VOLUME_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
-    cluster.credit("INV-000001", 0, "4", "outage").unwrap();
+    cluster.advance_to("01-09").report_requests(SHOP, 100).advance_to("02-01").seal(1, "01");
+    cluster.issue_credit_note("INV-000001", 0, "4", "outage").unwrap();
     let february = cluster.report(US, day_start("01-09"), 20, 1).advance_to("03-01").seal(1, "02");
-    assert_eq!(lines(&february), ["Adjustment for 2026-01: Requests -1.00"]);
+    assert_eq!(line_summaries(&february), ["Adjustment for 2026-01: Requests -1.00"]);
     assert_eq!(february.lines[0].steps.last().unwrap(), "2.99 of that was given back by credit notes");
-    assert_eq!(lines(&cluster.draft(1, "03")), [""; 0]);
+    assert_eq!(line_summaries(&cluster.draft(1, "03")), [""; 0]);
     // The net total is 6.00 minus the 4.00 credit note, as if all usage had been known from the start.
     assert_eq!(cluster.report(US, day_start("01-09"), 20, 499).draft(1, "03").total, "2.00");
 }
@@ -66,16 +69,16 @@ fn adjustment_does_not_repeat_credit_note_refund() {
 #[test]
 fn credit_note_does_not_repeat_adjustment_refund() {
     let mut cluster = TestCluster::new(VOLUME_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
+    cluster.advance_to("01-09").report_requests(SHOP, 100).advance_to("02-01").seal(1, "01");
     assert_eq!(
         cluster.report(US, day_start("01-09"), 20, 1).advance_to("03-01").seal(1, "02").total,
         "-3.99"
     );
     for line in [0, 1] {
-        let error = cluster.credit("INV-000001", line, "1.02", "outage").unwrap_err();
+        let error = cluster.issue_credit_note("INV-000001", line, "1.02", "outage").unwrap_err();
         assert!(error.message.contains("1.01 USD can still be credited"), "{error}");
     }
-    assert_eq!(cluster.credit("INV-000001", 0, "", "outage").unwrap().total, "-1.01");
+    assert_eq!(cluster.issue_credit_note("INV-000001", 0, "", "outage").unwrap().total, "-1.01");
 }
 
 /// Runs random billing operations, each given as `(kind, selector, value)`. Returns the number of requests reported per
@@ -89,9 +92,9 @@ fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<
         let (tenant, index) = ([SHOP, SEARCH][selector % 2], value as usize % (organisations.len() + 1));
         match kind {
             0..3 => {
-                let period = days[if kind == 0 { selector % (day + 1) } else { day }];
-                cluster.report(US, day_start(period), u64::from(tenant) * 10, value);
-                *request_counts.entry((format!("2026-{}", &period[..2]), tenant)).or_default() +=
+                let usage_day = days[if kind == 0 { selector % (day + 1) } else { day }];
+                cluster.report(US, day_start(usage_day), u64::from(tenant) * 10, value);
+                *request_counts.entry((format!("2026-{}", &usage_day[..2]), tenant)).or_default() +=
                     value as i64;
             }
             3 => {
@@ -110,23 +113,23 @@ fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<
                 }
             }
             5 if index < organisations.len() => {
-                cluster.add_fact(Fact::OrganisationDeleted(organisations.remove(index).0))
+                cluster.add_billing_fact(Fact::OrganisationDeleted(organisations.remove(index).0))
             }
             6 | 7 => {
                 for (id, _) in &organisations {
-                    for period in ["01", "02", "03"] {
-                        if month(period).start() <= cluster.now
-                            && check_sealable(&cluster.ledger, *id, month(period)).is_ok()
+                    for usage_day in ["01", "02", "03"] {
+                        if month(usage_day).start() <= cluster.now
+                            && check_sealable(&cluster.ledger, *id, month(usage_day)).is_ok()
                         {
-                            cluster.seal(*id, period);
+                            cluster.seal(*id, usage_day);
                         }
                     }
                 }
             }
-            // Many of these credit notes are rejected, which is fine.
+            // Issue a random credit note. Many are rejected, so the result is ignored.
             _ => {
                 let (line, amount) = (value as u32 % 2, ["", "0.50", "2"][value as usize % 3]);
-                _ = cluster.credit(
+                _ = cluster.issue_credit_note(
                     &format!("INV-{:06}", 1 + selector % 3),
                     line,
                     amount,
@@ -146,17 +149,17 @@ proptest! {
         steps in prop::collection::vec((0..10u8, 0..12usize, 1..100u64), 0..40),
     ) {
         let mut cluster = TestCluster::new(VOLUME_CARD);
-        let mut unbilled = run_steps(&mut cluster, &steps);
+        let mut unbilled_requests = run_steps(&mut cluster, &steps);
         let mut balances: BTreeMap<_, i64> = BTreeMap::new();
         for document in cluster.ledger.facts().invoices() {
             for line in &document.lines {
                 let period = line.first_day[..7].to_owned();
                 for share in &line.shares {
-                    *unbilled.entry((period.clone(), share.tenant_id)).or_default() -= share.counted.parse().unwrap_or(0);
+                    *unbilled_requests.entry((period.clone(), share.tenant_id)).or_default() -= share.counted.parse().unwrap_or(0);
                 }
-                *balances.entry((document.organisation_id, period)).or_default() += cents(&line.amount);
+                *balances.entry((document.organisation_id, period)).or_default() += parse_cents(&line.amount);
             }
-            prop_assert!(unbilled.values().chain(balances.values()).all(|remainder| *remainder >= 0), "{unbilled:?} {balances:?}");
+            prop_assert!(unbilled_requests.values().chain(balances.values()).all(|remainder| *remainder >= 0), "{unbilled_requests:?} {balances:?}");
             prop_assert_eq!(replay(&cluster.ledger_at_cut(document, &mut |_| {}), document).differences, [""; 0]);
         }
     }

@@ -6,7 +6,9 @@ use meridian_invoice::{
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Reason, v1};
 
-use crate::harness::{CENT_CARD, LAB, SEARCH, SHOP, TestCluster, lines, month, organisation, tenants};
+use crate::harness::{
+    CENT_CARD, LAB, SEARCH, SHOP, TestCluster, line_summaries, month, organisation, tenant_summaries,
+};
 
 fn with_minimum(card: &str) -> String {
     card.replacen("[[period]]", "[[period]]\nminimum = 5", 1)
@@ -15,10 +17,10 @@ fn with_minimum(card: &str) -> String {
 #[test]
 fn idle_month_costs_only_the_minimum() {
     let empty_draft = TestCluster::new(CENT_CARD).draft(1, "01");
-    assert_eq!((lines(&empty_draft).len(), empty_draft.total.as_str()), (0, "0.00"));
+    assert_eq!((line_summaries(&empty_draft).len(), empty_draft.total.as_str()), (0, "0.00"));
     let minimum_only = TestCluster::new(&with_minimum(CENT_CARD)).draft(1, "01");
     assert_eq!(
-        (lines(&minimum_only), minimum_only.tenants[0].id),
+        (line_summaries(&minimum_only), minimum_only.tenants[0].id),
         (vec!["Monthly minimum 5.00".to_owned()], 0)
     );
 }
@@ -28,14 +30,14 @@ fn tenants_share_each_line_to_the_cent_and_carry_their_labels() {
     let mut cluster = TestCluster::new(&with_minimum(CENT_CARD));
     cluster
         .advance_to("01-09")
-        .requests(SHOP, 100)
-        .requests(SEARCH, 150)
+        .report_requests(SHOP, 100)
+        .report_requests(SEARCH, 150)
         .publish_bytes(SEARCH, 50)
-        .requests(LAB, 999);
+        .report_requests(LAB, 999);
     let invoice = cluster.draft(1, "01");
-    assert_eq!(lines(&invoice), ["Ingress 0.50", "Requests 2.50", "Monthly minimum 2.00"]);
+    assert_eq!(line_summaries(&invoice), ["Ingress 0.50", "Requests 2.50", "Monthly minimum 2.00"]);
     // The tenants share the 2.00 shortfall as one third and two thirds.
-    assert_eq!(tenants(&invoice), ["shop 1.67", "search 3.33"]);
+    assert_eq!(tenant_summaries(&invoice), ["shop 1.67", "search 3.33"]);
     let labels = invoice.tenants[0].labels.iter().map(|(key, value)| format!("{key}={value}"));
     assert_eq!(Vec::from_iter(labels), ["cost-centre=42", "project=shop", "team=red"]);
 }
@@ -43,33 +45,44 @@ fn tenants_share_each_line_to_the_cent_and_carry_their_labels() {
 #[test]
 fn bills_day_to_last_owner_of_tenant() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 1).advance_to("01-10").requests(SHOP, 10);
+    cluster.advance_to("01-09").report_requests(SHOP, 1).advance_to("01-10").report_requests(SHOP, 10);
     cluster.put_organisation(organisation(1, "acme", "list", &[SEARCH]));
     cluster.put_organisation(organisation(2, "other", "list", &[SHOP]));
-    cluster.advance_to("01-11").requests(SHOP, 100);
+    cluster.advance_to("01-11").report_requests(SHOP, 100);
     let (old_owner_draft, new_owner_draft) = (cluster.draft(1, "01"), cluster.draft(2, "01"));
-    assert_eq!([tenants(&old_owner_draft), tenants(&new_owner_draft)], [["shop 0.01"], ["shop 1.10"]]);
+    assert_eq!(
+        [tenant_summaries(&old_owner_draft), tenant_summaries(&new_owner_draft)],
+        [["shop 0.01"], ["shop 1.10"]]
+    );
     assert_eq!(old_owner_draft.tenants[0].labels["team"], "red", "as it was when it left");
 }
 
 #[test]
 fn bills_last_day_of_deleted_tenant() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 1).advance_to("01-10").requests(SHOP, 10);
+    cluster.advance_to("01-09").report_requests(SHOP, 1).advance_to("01-10").report_requests(SHOP, 10);
     cluster.now.0 += 60_000;
     cluster.put_organisation(organisation(1, "acme", "list", &[SEARCH]));
-    cluster.add_fact(Fact::Tenant(v1::TenantFact { id: SHOP, name: "shop".to_owned(), deleted: true }));
-    assert_eq!(tenants(&cluster.advance_to("02-01").seal(1, "01")), ["shop 0.11"]);
+    cluster.add_billing_fact(Fact::Tenant(v1::TenantFact {
+        id: SHOP,
+        name: "shop".to_owned(),
+        deleted: true,
+    }));
+    assert_eq!(tenant_summaries(&cluster.advance_to("02-01").seal(1, "01")), ["shop 0.11"]);
 }
 
 #[test]
 fn recreated_organisation_is_billed_separately() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 7);
+    cluster.advance_to("01-09").report_requests(SHOP, 7);
     let first_invoice = cluster.advance_to("02-01").seal(1, "01");
-    cluster.advance_to("02-02").requests(SHOP, 20).advance_to("02-03").add_fact(Fact::OrganisationDeleted(1));
+    cluster
+        .advance_to("02-02")
+        .report_requests(SHOP, 20)
+        .advance_to("02-03")
+        .add_billing_fact(Fact::OrganisationDeleted(1));
     cluster.advance_to("02-04").put_organisation(organisation(2, "acme", "list", &[SHOP]));
-    cluster.requests(SHOP, 300);
+    cluster.report_requests(SHOP, 300);
     let lookup = |month_name: &str| {
         let lookup = v1::InvoiceRef {
             organisation: "acme".to_owned(),
@@ -95,7 +108,7 @@ fn recreated_organisation_is_billed_separately() {
 fn rates_month_with_last_assigned_card_or_first_later_one() {
     let mut cluster = TestCluster::new(CENT_CARD);
     cluster.put_organisation(organisation(2, "late", "", &[LAB]));
-    cluster.advance_to("01-09").requests(SHOP, 100).requests(LAB, 100);
+    cluster.advance_to("01-09").report_requests(SHOP, 100).report_requests(LAB, 100);
     let error = draft(&cluster.ledger, 2, month("01")).unwrap_err();
     assert!(error.reason == Reason::BadRateCard && error.message.contains("has no rate card"), "{error}");
     assert_eq!(unbilled_months(&cluster.ledger, 2, month("01")), []);
@@ -106,13 +119,17 @@ fn rates_month_with_last_assigned_card_or_first_later_one() {
     cluster.put_rate_card("list", &CENT_CARD.replace("0.01", "0.03"));
     let (acme, late_card_draft) = (cluster.draft(1, "01"), cluster.draft(2, "01"));
     assert_eq!((acme.rate_card.as_str(), acme.rate_card_version, acme.total.as_str()), ("list", 2, "3.00"));
-    assert_eq!(lines(&late_card_draft), ["Requests 2.00"], "no minimum for a month in which it had no card");
+    assert_eq!(
+        line_summaries(&late_card_draft),
+        ["Requests 2.00"],
+        "no minimum for a month in which it had no card"
+    );
 }
 
 #[test]
 fn seals_months_in_order_and_skips_empty_ones() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("02-09").requests(SHOP, 1).advance_to("04-01");
+    cluster.advance_to("02-09").report_requests(SHOP, 1).advance_to("04-01");
     assert_eq!(unbilled_months(&cluster.ledger, 1, month("04")), [month("02")]);
     let error = check_sealable(&cluster.ledger, 1, month("03")).unwrap_err();
     assert!(error.reason == Reason::MonthOpen && error.message.contains("no invoice for 2026-02"), "{error}");
@@ -132,7 +149,7 @@ fn seals_months_in_order_and_skips_empty_ones() {
 #[test]
 fn unpriced_day_blocks_sealing_its_month_and_the_next() {
     let mut cluster = TestCluster::new(&CENT_CARD.replace("01-01", "01-15"));
-    cluster.advance_to("01-09").requests(SHOP, 1).advance_to("03-01");
+    cluster.advance_to("01-09").report_requests(SHOP, 1).advance_to("03-01");
     let error = draft(&cluster.ledger, 1, month("01")).unwrap_err();
     assert!(
         error.reason == Reason::BadRateCard && error.message.contains("2026-01-09, a day with requests"),
@@ -149,10 +166,10 @@ fn carries_credit_through_unsealed_months() {
     let mut cluster =
         TestCluster::new(&format!("{CENT_CARD}[[credit]]\nname = \"gift\"\nfrom = 2026-01-01\namount = 2.5"));
     for day in ["01-09", "02-09", "03-09"] {
-        cluster.advance_to(day).requests(SHOP, 100);
+        cluster.advance_to(day).report_requests(SHOP, 100);
     }
     let draft_before_sealing = cluster.draft(1, "03");
-    assert_eq!(lines(&draft_before_sealing), ["Requests 1.00", "Credit: gift -0.50"]);
+    assert_eq!(line_summaries(&draft_before_sealing), ["Requests 1.00", "Credit: gift -0.50"]);
     assert_eq!(["01", "02"].map(|month_name| cluster.seal(1, month_name).total), ["0.00", "0.00"]);
     assert_eq!(cluster.draft(1, "03").lines, draft_before_sealing.lines);
 }
@@ -161,8 +178,9 @@ fn carries_credit_through_unsealed_months() {
 fn final_invoice_bills_unexpired_spend_commitment_once() {
     let commitment = "[[commitment]]\nname = \"spring\"\nfrom = 2026-01-01\nuntil = 2026-04-30\namount = 60";
     let mut cluster = TestCluster::new(&format!("{CENT_CARD}{commitment}"));
-    let first_invoice = cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
-    cluster.advance_to("02-09").requests(SHOP, 200);
+    let first_invoice =
+        cluster.advance_to("01-09").report_requests(SHOP, 100).advance_to("02-01").seal(1, "01");
+    cluster.advance_to("02-09").report_requests(SHOP, 200);
     let error_message =
         |cluster: &TestCluster| check_fully_billed(&cluster.ledger, 1, month("02")).unwrap_err().message;
     assert!(
@@ -180,14 +198,14 @@ fn final_invoice_bills_unexpired_spend_commitment_once() {
 
     let final_invoice = seal(final_draft(&cluster.ledger, 1, month("02")).unwrap(), cluster.now, true);
     let final_invoice = cluster.store_invoice(final_invoice);
-    assert_eq!(lines(&final_invoice), ["Requests 2.00", "Commitment: spring 57.00"]);
+    assert_eq!(line_summaries(&final_invoice), ["Requests 2.00", "Commitment: spring 57.00"]);
     assert_eq!(check_fully_billed(&cluster.ledger, 1, month("02")), Ok(()));
     for invoice in [first_invoice, final_invoice] {
         assert_eq!(replay(&cluster.ledger_at_cut(&invoice, &mut |_| {}), &invoice).differences, [""; 0]);
     }
 
     // Late usage counts towards the commitment, and the commitment's last month does not bill it again.
-    cluster.requests(SHOP, 300);
+    cluster.report_requests(SHOP, 300);
     assert_eq!(cluster.advance_to("04-01").seal(1, "03").total, "0.00");
-    assert_eq!(lines(&cluster.advance_to("05-01").seal(1, "04")), [""; 0]);
+    assert_eq!(line_summaries(&cluster.advance_to("05-01").seal(1, "04")), [""; 0]);
 }

@@ -6,7 +6,7 @@ use meridian_invoice::render;
 use meridian_wire::v1;
 use meridian_wire::v1::get_invoice_request::Format;
 
-use crate::harness::{busy_cluster, cents};
+use crate::harness::{busy_cluster, parse_cents};
 
 const INJECTION_TEXT: &str = "=cmd|' /C calc'!A0 <script>\"&\", (Zoë) \\ € 東京\nnext";
 
@@ -38,8 +38,8 @@ fn csv_rows(invoice: &v1::Invoice, format: Format) -> Vec<BTreeMap<String, Strin
 fn files_are_named_and_deterministic() {
     let (cluster, invoice) = busy_cluster();
     let formats = [Format::Html, Format::Pdf, Format::Csv, Format::Focus];
-    let names = formats.map(|format| render(&invoice, format).unwrap().name);
-    assert_eq!(names, ["INV-000002.html", "INV-000002.pdf", "INV-000002.csv", "INV-000002.focus.csv"]);
+    let file_names = formats.map(|format| render(&invoice, format).unwrap().name);
+    assert_eq!(file_names, ["INV-000002.html", "INV-000002.pdf", "INV-000002.csv", "INV-000002.focus.csv"]);
     assert_eq!(render(&cluster.draft(1, "03"), Format::Pdf).unwrap().name, "draft-acme-2026-03.pdf");
     assert!(formats.into_iter().all(|format| render(&invoice, format) == render(&busy_cluster().1, format)));
     assert_eq!(
@@ -50,23 +50,27 @@ fn files_are_named_and_deterministic() {
 
 #[test]
 fn html_escapes_text_and_shows_cost_by_label() {
-    let page = render_text(&hostile_invoice(), Format::Html);
-    assert!(!page.contains("<script") && !page.contains("src=") && !page.contains("href="));
-    assert_eq!(page.matches("&lt;script&gt;&quot;&amp;&quot;, (Zoë) \\ € 東京").count(), 7);
-    let position = |text| page.find(text).unwrap();
+    let html = render_text(&hostile_invoice(), Format::Html);
+    assert!(!html.contains("<script") && !html.contains("src=") && !html.contains("href="));
+    assert_eq!(html.matches("&lt;script&gt;&quot;&amp;&quot;, (Zoë) \\ € 東京").count(), 7);
+    let position_of = |text| html.find(text).unwrap();
     assert!(
-        position("Cost by project") < position("Cost by cost-centre") && page.contains("<td>(none)</td>")
+        position_of("Cost by project") < position_of("Cost by cost-centre")
+            && html.contains("<td>(none)</td>")
     );
 }
 
 #[test]
 fn csv_sums_to_total_and_escapes_formulas() {
     let (mut cluster, invoice) = busy_cluster();
-    let note = cluster.credit(&invoice.number, 0, "1.01", "sorry").unwrap();
-    for invoice in [hostile_invoice(), note] {
+    let credit_note = cluster.issue_credit_note(&invoice.number, 0, "1.01", "sorry").unwrap();
+    for invoice in [hostile_invoice(), credit_note] {
         for (format, amount) in [(Format::Csv, "amount"), (Format::Focus, "BilledCost")] {
             let rows = csv_rows(&invoice, format);
-            assert_eq!(rows.iter().map(|row| cents(&row[amount])).sum::<i64>(), cents(&invoice.total));
+            assert_eq!(
+                rows.iter().map(|row| parse_cents(&row[amount])).sum::<i64>(),
+                parse_cents(&invoice.total)
+            );
             for cell in rows.iter().flat_map(|row| row.keys().chain(row.values())) {
                 assert!(
                     !cell.starts_with(['=', '+', '-', '@', '\t']) || cell.parse::<f64>().is_ok(),
@@ -96,15 +100,18 @@ fn focus_export_follows_specification() {
             assert_eq!(row[column].is_empty(), row["ChargeCategory"] != "Usage", "{column} of {row:?}");
         }
         if row["ChargeCategory"] == "Usage" && row["ChargeClass"].is_empty() {
-            let number = |column: &str| row[column].parse::<f64>().unwrap();
+            let parse_column = |column: &str| row[column].parse::<f64>().unwrap();
             for (price, cost) in [("ListUnitPrice", "ListCost"), ("ContractedUnitPrice", "ContractedCost")] {
-                assert!((number(price) * number("PricingQuantity") - number(cost)).abs() < 1e-9, "{row:?}");
+                assert!(
+                    (parse_column(price) * parse_column("PricingQuantity") - parse_column(cost)).abs() < 1e-9,
+                    "{row:?}"
+                );
             }
         }
     }
     let tags: BTreeMap<String, String> = serde_json::from_str(&rows[0]["Tags"]).unwrap();
     assert_eq!(tags, invoice.tenants[0].labels);
-    let summary = |row: &BTreeMap<String, String>| {
+    let summarise_row = |row: &BTreeMap<String, String>| {
         let columns = [
             "BillingPeriodEnd",
             "ChargePeriodEnd",
@@ -115,10 +122,10 @@ fn focus_export_follows_specification() {
         ];
         columns.map(|column| row[column].as_str()).join("|")
     };
-    assert_eq!(summary(&rows[0]), "2026-03-01T00:00:00Z|2026-03-01T00:00:00Z||0.777|KB|global");
+    assert_eq!(summarise_row(&rows[0]), "2026-03-01T00:00:00Z|2026-03-01T00:00:00Z||0.777|KB|global");
     let adjustment_row = rows.iter().find(|row| row["x_InvoiceLine"] == "5").unwrap();
     assert_eq!(
-        summary(adjustment_row),
+        summarise_row(adjustment_row),
         "2026-03-01T00:00:00Z|2026-01-16T00:00:00Z|Correction|17|Requests|eu"
     );
 }
@@ -143,8 +150,9 @@ fn pdf_paginates_and_notes_missing_glyphs() {
             && !multi_page_pdf.contains(&"W".repeat(35))
     );
     // The footnote contains a non-ASCII ellipsis, so the PDF stores it as a hex string.
-    let note: String = "is the Unicode code point".bytes().map(|byte| format!("{byte:02X}")).collect();
-    assert!(multi_page_pdf.contains(&note));
+    let footnote_hex: String =
+        "is the Unicode code point".bytes().map(|byte| format!("{byte:02X}")).collect();
+    assert!(multi_page_pdf.contains(&footnote_hex));
 }
 
 #[test]

@@ -77,8 +77,8 @@ until = 2026-02-28
 amount = 7
 "#;
 
-pub fn month(text: &str) -> Month {
-    format!("2026-{text}").parse().unwrap()
+pub fn month(month_number: &str) -> Month {
+    format!("2026-{month_number}").parse().unwrap()
 }
 
 /// Returns the start of a day of 2026, given as `MM-DD`.
@@ -119,7 +119,7 @@ pub struct TestCluster {
     frames_by_region: [Vec<Vec<u8>>; 2],
     report_counts: [u64; 2],
     published_bytes: [u64; 5],
-    fact_count: u64,
+    billing_fact_count: u64,
     card_versions: std::collections::BTreeMap<String, u64>,
     document_counts: [u64; 2],
 }
@@ -129,12 +129,17 @@ impl TestCluster {
     /// `list`.
     pub fn new(card: &str) -> Self {
         let mut cluster = Self { now: day_start("01-01"), ..Self::default() };
-        cluster.add_fact(Fact::Metering(v1::Metering { since_ms: cluster.now.0, window_ms: HOUR_MS }));
+        cluster
+            .add_billing_fact(Fact::Metering(v1::Metering { since_ms: cluster.now.0, window_ms: HOUR_MS }));
         for (id, name) in [(1, "us"), (2, "eu")] {
-            cluster.add_fact(Fact::Region(v1::RegionFact { id, name: name.to_owned() }));
+            cluster.add_billing_fact(Fact::Region(v1::RegionFact { id, name: name.to_owned() }));
         }
         for (id, name) in TENANTS {
-            cluster.add_fact(Fact::Tenant(v1::TenantFact { id, name: name.to_owned(), deleted: false }));
+            cluster.add_billing_fact(Fact::Tenant(v1::TenantFact {
+                id,
+                name: name.to_owned(),
+                deleted: false,
+            }));
             for (offset, name) in [(0, "a"), (1, "b")] {
                 let stream = v1::StreamFact {
                     id: u64::from(id) * 10 + offset,
@@ -142,7 +147,7 @@ impl TestCluster {
                     name: name.to_owned(),
                     deleted: false,
                 };
-                cluster.add_fact(Fact::Stream(stream));
+                cluster.add_billing_fact(Fact::Stream(stream));
             }
         }
         cluster.put_rate_card("list", card);
@@ -159,20 +164,20 @@ impl TestCluster {
         self.frames_by_region[region].push(value);
     }
 
-    pub fn add_fact(&mut self, fact: Fact) {
-        self.fact_count += 1;
-        let fact = v1::BillingFact { number: self.fact_count, at_ms: self.now.0, fact: Some(fact) };
+    pub fn add_billing_fact(&mut self, fact: Fact) {
+        self.billing_fact_count += 1;
+        let fact = v1::BillingFact { number: self.billing_fact_count, at_ms: self.now.0, fact: Some(fact) };
         self.append_frame(US, Frame::Facts(v1::BillingFacts { facts: vec![fact] }));
     }
 
     pub fn put_organisation(&mut self, organisation: v1::Organisation) {
-        self.add_fact(Fact::Organisation(organisation));
+        self.add_billing_fact(Fact::Organisation(organisation));
     }
 
     pub fn put_rate_card(&mut self, name: &str, text: &str) {
         let version =
             *self.card_versions.entry(name.to_owned()).and_modify(|version| *version += 1).or_insert(1);
-        self.add_fact(Fact::RateCard(v1::RateCard {
+        self.add_billing_fact(Fact::RateCard(v1::RateCard {
             name: name.to_owned(),
             text: text.to_owned(),
             version,
@@ -221,7 +226,7 @@ impl TestCluster {
     }
 
     /// Reports requests on the tenant's stream `a`, in region us at the current time.
-    pub fn requests(&mut self, tenant: u32, requests: u64) -> &mut Self {
+    pub fn report_requests(&mut self, tenant: u32, requests: u64) -> &mut Self {
         self.report(US, self.now, u64::from(tenant) * 10, requests)
     }
 
@@ -261,10 +266,10 @@ impl TestCluster {
 
     /// Assigns the invoice a number and records it, as the catalog does.
     pub fn store_invoice(&mut self, mut invoice: v1::Invoice) -> v1::Invoice {
-        let kind = usize::from(invoice.kind() == v1::invoice::Kind::CreditNote);
-        self.document_counts[kind] += 1;
-        invoice.number = format!("{}-{:06}", ["INV", "CN"][kind], self.document_counts[kind]);
-        self.add_fact(Fact::Invoice(invoice.clone()));
+        let kind_index = usize::from(invoice.kind() == v1::invoice::Kind::CreditNote);
+        self.document_counts[kind_index] += 1;
+        invoice.number = format!("{}-{:06}", ["INV", "CN"][kind_index], self.document_counts[kind_index]);
+        self.add_billing_fact(Fact::Invoice(invoice.clone()));
         invoice
     }
 
@@ -273,7 +278,7 @@ impl TestCluster {
         self.store_invoice(seal(self.draft(id, month_name), self.now, self.now < month(month_name).end()))
     }
 
-    pub fn credit(
+    pub fn issue_credit_note(
         &mut self,
         invoice: &str,
         line: u32,
@@ -289,7 +294,7 @@ impl TestCluster {
         Ok(if note.number.is_empty() { self.store_invoice(note) } else { note })
     }
 
-    /// Rebuilds the ledger up to an invoice's cut, applying the lanes in a different order.
+    /// Rebuilds the ledger from the usage frames that `invoice` covers, applying the regions' lanes in reverse order.
     pub fn ledger_at_cut(&self, invoice: &v1::Invoice, watcher: &mut dyn FnMut(LedgerEvent)) -> Ledger {
         let mut ledger = Ledger::default();
         for lane in invoice.cut.as_ref().unwrap().lanes.iter().rev() {
@@ -304,31 +309,31 @@ impl TestCluster {
 }
 
 /// Formats each line as its description and amount.
-pub fn lines(invoice: &v1::Invoice) -> Vec<String> {
+pub fn line_summaries(invoice: &v1::Invoice) -> Vec<String> {
     invoice.lines.iter().map(|line| format!("{} {}", line.description, line.amount)).collect()
 }
 
 /// Formats each tenant as its name and amount.
-pub fn tenants(invoice: &v1::Invoice) -> Vec<String> {
+pub fn tenant_summaries(invoice: &v1::Invoice) -> Vec<String> {
     invoice.tenants.iter().map(|tenant| format!("{} {}", tenant.name, tenant.amount)).collect()
 }
 
-pub fn cents(amount: &str) -> i64 {
+pub fn parse_cents(amount: &str) -> i64 {
     amount.replace('.', "").parse().unwrap()
 }
 
 /// Bills two months with [`FULL_CARD`]. Returns the second invoice, which has an adjustment for the first month.
 pub fn busy_cluster() -> (TestCluster, v1::Invoice) {
     let mut cluster = TestCluster::new(FULL_CARD);
-    cluster.advance_to("01-05").requests(SHOP, 95).requests(SEARCH, 40).report(
+    cluster.advance_to("01-05").report_requests(SHOP, 95).report_requests(SEARCH, 40).report(
         EU,
         day_start("01-05"),
         21,
         33,
     );
-    cluster.advance_to("01-20").requests(SHOP, 50).publish_bytes(SEARCH, 1_234);
+    cluster.advance_to("01-20").report_requests(SHOP, 50).publish_bytes(SEARCH, 1_234);
     cluster.advance_to("02-01").seal(1, "01");
-    cluster.advance_to("02-10").requests(SEARCH, 61).publish_bytes(SHOP, 777).report(
+    cluster.advance_to("02-10").report_requests(SEARCH, 61).publish_bytes(SHOP, 777).report(
         EU,
         day_start("01-06"),
         31,

@@ -3,7 +3,7 @@
 use meridian_invoice::{check_opening_balance, final_draft, opening_balance, replay, seal};
 use meridian_wire::v1;
 
-use crate::harness::{CENT_CARD, SHOP, TestCluster, cents, lines, month, organisation};
+use crate::harness::{CENT_CARD, SHOP, TestCluster, line_summaries, month, organisation, parse_cents};
 
 fn new_cluster() -> TestCluster {
     let terms = r#"
@@ -38,18 +38,18 @@ fn restore(original_cluster: &TestCluster, id: u64, day: &str) -> TestCluster {
 #[test]
 fn commitment_and_credit_carry_over_restore() {
     let mut original_cluster = new_cluster();
-    original_cluster.advance_to("01-05").requests(SHOP, 1200).advance_to("02-01").seal(1, "01");
+    original_cluster.advance_to("01-05").report_requests(SHOP, 1200).advance_to("02-01").seal(1, "01");
     let mut restored_cluster = restore(&original_cluster, 1, "02-02");
-    let february = restored_cluster.requests(SHOP, 700).advance_to("03-01").seal(2, "02");
-    assert_eq!(lines(&february), ["Requests 7.00", "Credit: welcome -3.00"]);
+    let february = restored_cluster.report_requests(SHOP, 700).advance_to("03-01").seal(2, "02");
+    assert_eq!(line_summaries(&february), ["Requests 7.00", "Credit: welcome -3.00"]);
     assert_eq!(
         replay(&restored_cluster.ledger_at_cut(&february, &mut |_| {}), &february).differences,
         [""; 0]
     );
     let expected_march_lines = ["Monthly minimum 5.00", "Commitment: quarter 16.00"];
-    assert_eq!(lines(&restored_cluster.draft(2, "03")), expected_march_lines);
+    assert_eq!(line_summaries(&restored_cluster.draft(2, "03")), expected_march_lines);
     assert_eq!(
-        lines(&restore(&restored_cluster, 2, "03-02").draft(2, "03")),
+        line_summaries(&restore(&restored_cluster, 2, "03-02").draft(2, "03")),
         expected_march_lines,
         "after a second restore"
     );
@@ -59,7 +59,7 @@ fn commitment_and_credit_carry_over_restore() {
 fn restore_does_not_rebill_month_sealed_early() {
     for (is_final, requests) in [(false, 0), (false, 200), (false, 2000), (true, 2000), (true, 5000)] {
         let mut original_cluster = new_cluster();
-        original_cluster.advance_to("01-05").requests(SHOP, 100);
+        original_cluster.advance_to("01-05").report_requests(SHOP, 100);
         let draft = if is_final {
             final_draft(&original_cluster.ledger, 1, month("01")).unwrap()
         } else {
@@ -68,8 +68,8 @@ fn restore_does_not_rebill_month_sealed_early() {
         original_cluster.store_invoice(seal(draft, original_cluster.now, true));
         let mut restored_cluster = restore(&original_cluster, 1, "01-06");
         let remaining_total = |cluster: &mut TestCluster, id: u64, months: &[&str]| -> i64 {
-            cluster.advance_to("01-07").requests(SHOP, requests).advance_to("04-01");
-            months.iter().map(|month| cents(&cluster.seal(id, month).total)).sum()
+            cluster.advance_to("01-07").report_requests(SHOP, requests).advance_to("04-01");
+            months.iter().map(|month| parse_cents(&cluster.seal(id, month).total)).sum()
         };
         let (restored_total, uninterrupted_total) = (
             remaining_total(&mut restored_cluster, 2, &["01", "02", "03"]),

@@ -5,21 +5,26 @@ use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Message as _, v1};
 
 use crate::harness::{
-    CENT_CARD, LAB, SHOP, TestCluster, US, busy_cluster, day_start, lines, month, organisation,
+    CENT_CARD, LAB, SHOP, TestCluster, US, busy_cluster, day_start, line_summaries, month, organisation,
 };
 
-fn replay_at_cut(cluster: &TestCluster, invoice: &v1::Invoice) -> v1::CheckInvoiceResponse {
+fn replay_invoice(cluster: &TestCluster, invoice: &v1::Invoice) -> v1::CheckInvoiceResponse {
     replay(&cluster.ledger_at_cut(invoice, &mut |_| {}), invoice)
 }
 
 fn explain_line(
     cluster: &TestCluster,
     invoice: &v1::Invoice,
-    line: u32,
+    line_number: u32,
     page_size: u32,
-    token: &str,
+    page_token: &str,
 ) -> v1::ListLineFramesResponse {
-    let request = v1::ListLineFramesRequest { line, page_size, page_token: token.to_owned(), invoice: None };
+    let request = v1::ListLineFramesRequest {
+        line: line_number,
+        page_size,
+        page_token: page_token.to_owned(),
+        invoice: None,
+    };
     let mut explainer = LineExplainer::new(&cluster.ledger, invoice, &request).unwrap();
     let ledger = cluster.ledger_at_cut(invoice, &mut |event| explainer.on_ledger_entry(event));
     explainer.finish(&ledger)
@@ -32,14 +37,14 @@ fn invoice_matches_golden_bytes() {
     let (cluster, invoice) = busy_cluster();
     let hex: String = invoice.encode_to_vec().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, include_str!("invoice.hex").replace('\n', ""), "{invoice:#?}");
-    assert_eq!(replay_at_cut(&cluster, &invoice).replayed_digest, invoice.digest);
+    assert_eq!(replay_invoice(&cluster, &invoice).replayed_digest, invoice.digest);
 }
 
 #[test]
 fn golden_invoice_has_correct_amounts() {
-    // January had 3.33 + 0.4275 + 1 in us, 33 × 0.05 in eu, 1.5425 for ingress, and two packages. The 17 late requests
-    // cost 0.85, and start one of those packages before it had a price. So 9.50 of the 20 is spent, or 14.50 with
-    // February's minimum.
+    // January's charges were 3.33 + 0.4275 + 1 in `us`, 33 × 0.05 in `eu`, 1.5425 for ingress, and two request
+    // packages. The 17 late requests cost 0.85, and move the start of one package to before its price applied. So 9.50
+    // of the committed 20 is spent, or 14.50 with February's minimum.
     let expected = [
         "Ingress 0.97",
         "Requests 2.10",
@@ -49,18 +54,19 @@ fn golden_invoice_has_correct_amounts() {
         "Adjustment for 2026-01: Requests, 2026-01-16 to 2026-01-31 -0.70",
         "Adjustment for 2026-01: Credit: welcome 0.00",
     ];
-    assert_eq!(lines(&busy_cluster().1), expected);
+    assert_eq!(line_summaries(&busy_cluster().1), expected);
 }
 
 #[test]
 fn replay_is_unaffected_by_later_changes() {
     let (mut cluster, invoice) = busy_cluster();
-    let notes = [(1, "0.5"), (0, "")]
-        .map(|(line, amount)| cluster.credit(&invoice.number, line, amount, "sorry").unwrap());
+    let credit_notes = [(1, "0.5"), (0, "")].map(|(line_number, amount)| {
+        cluster.issue_credit_note(&invoice.number, line_number, amount, "sorry").unwrap()
+    });
     cluster.report(US, day_start("02-11"), 20, 500).put_rate_card("list", CENT_CARD);
-    cluster.add_fact(Fact::OrganisationDeleted(1));
-    for sealed_invoice in notes.iter().chain([&invoice]) {
-        let result = replay_at_cut(&cluster, sealed_invoice);
+    cluster.add_billing_fact(Fact::OrganisationDeleted(1));
+    for sealed_invoice in credit_notes.iter().chain([&invoice]) {
+        let result = replay_invoice(&cluster, sealed_invoice);
         assert_eq!((result.differences, &result.replayed_digest), (vec![], &sealed_invoice.digest));
         assert!(result.frames > 30);
     }
@@ -73,10 +79,10 @@ fn replay_reports_differing_line() {
     let expected =
         "line 2: sealed as Requests, 61 counted, 2.11, but recomputed as Requests, 61 counted, 2.10";
     assert_eq!(
-        replay_at_cut(&cluster, &invoice).differences,
+        replay_invoice(&cluster, &invoice).differences,
         ["the invoice's contents do not match its digest (checksum)", expected]
     );
-    assert_eq!(replay_at_cut(&cluster, &seal(invoice, cluster.now, false)).differences, [expected]);
+    assert_eq!(replay_invoice(&cluster, &seal(invoice, cluster.now, false)).differences, [expected]);
 }
 
 #[test]
@@ -84,13 +90,14 @@ fn each_line_is_the_sum_of_its_frames() {
     let (cluster, february) = busy_cluster();
     let january = cluster.ledger.facts().invoices()[0].as_ref().clone();
     for invoice in [&january, &february] {
-        for line in &invoice.lines {
-            let response = explain_line(&cluster, invoice, line.number, 0, "");
-            let sum: i64 = response.frames.iter().map(|frame| frame.counted.parse::<i64>().unwrap()).sum();
+        for line_number in &invoice.lines {
+            let response = explain_line(&cluster, invoice, line_number.number, 0, "");
+            let frames_total: i64 =
+                response.frames.iter().map(|frame| frame.counted.parse::<i64>().unwrap()).sum();
             assert_eq!(
-                (sum, response.counted),
-                (line.counted.parse().unwrap_or(0), sum.to_string()),
-                "{line:?}"
+                (frames_total, response.counted),
+                (line_number.counted.parse().unwrap_or(0), frames_total.to_string()),
+                "{line_number:?}"
             );
             assert!(response.frames.iter().all(|frame| frame.origin.is_some()), "{:?}", response.frames);
         }
@@ -119,24 +126,26 @@ fn explains_storage_of_month_sealed_early() {
     // January bills 10 days and 10 minutes of 1 kB at 1 per day. The adjustment bills 20 days minus 10 minutes of 2
     // kB.
     assert_eq!(
-        [&lines(&january)[1], &lines(&february)[0]],
+        [&line_summaries(&january)[1], &line_summaries(&february)[0]],
         ["Storage 10.01", "Adjustment for 2026-01: Storage 39.98"]
     );
-    for (invoice, line) in [(&january, 2), (&february, 1)] {
-        let response = explain_line(&cluster, invoice, line, 0, "");
+    for (invoice, line_number) in [(&january, 2), (&february, 1)] {
+        let response = explain_line(&cluster, invoice, line_number, 0, "");
         assert_eq!(response.counted, response.line.unwrap().counted);
         assert!(
-            response.frames.last().unwrap().source.contains("billed while still provisional") == (line == 1)
+            response.frames.last().unwrap().source.contains("billed while still provisional")
+                == (line_number == 1)
         );
     }
-    assert_eq!(replay_at_cut(&cluster, &january).differences, [""; 0]);
+    assert_eq!(replay_invoice(&cluster, &january).differences, [""; 0]);
 }
 
 #[test]
 fn usage_without_frames_gets_explanatory_row() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").requests(LAB, 100).seal(1, "01");
-    // Adding the tenant gives the organisation a day of usage whose frames precede the sealed invoice's cut.
+    cluster.advance_to("01-09").report_requests(LAB, 100).seal(1, "01");
+    // Adding tenant `lab` makes the organisation pay for a day whose usage frames were written before its last invoice
+    // was sealed.
     cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, LAB]));
     let response = explain_line(&cluster, &cluster.draft(1, "02"), 1, 0, "");
     assert!(
@@ -148,14 +157,17 @@ fn usage_without_frames_gets_explanatory_row() {
 fn reconcile_january(cluster: &TestCluster) -> (Vec<String>, Vec<(bool, String)>) {
     let mut response = v1::GetReconciliationResponse::default();
     reconcile(&cluster.ledger, month("01"), &mut response);
-    let sums = response.sums.iter().map(|sum| format!("{} {} {}", sum.place, sum.left, sum.right));
+    let sums = response
+        .sums
+        .iter()
+        .map(|frames_total| format!("{} {} {}", frames_total.place, frames_total.left, frames_total.right));
     (sums.collect(), response.differences.into_iter().map(|item| (item.alarm, item.message)).collect())
 }
 
 #[test]
 fn reconciles_once_late_usage_is_billed() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 100);
+    cluster.advance_to("01-09").report_requests(SHOP, 100);
     assert_eq!(reconcile_january(&cluster), (vec!["requests 100 100".to_owned()], vec![]));
     cluster.advance_to("02-01").seal(1, "01");
     let (sums, differences) = reconcile_january(cluster.report(US, day_start("01-31"), 20, 5));
@@ -166,7 +178,7 @@ fn reconciles_once_late_usage_is_billed() {
     );
 
     let mut deleted_org_cluster = cluster.clone();
-    deleted_org_cluster.add_fact(Fact::OrganisationDeleted(1));
+    deleted_org_cluster.add_billing_fact(Fact::OrganisationDeleted(1));
     assert!(
         matches!(&reconcile_january(&deleted_org_cluster).1[..], [(false, message)] if message.contains("was deleted"))
     );
@@ -183,7 +195,8 @@ fn reconciles_once_late_usage_is_billed() {
 #[test]
 fn reports_unrated_and_unowned_usage() {
     let mut cluster = TestCluster::new(&CENT_CARD.replace("01-01", "01-15"));
-    let (_, differences) = reconcile_january(cluster.advance_to("01-09").requests(LAB, 8).requests(SHOP, 1));
+    let (_, differences) =
+        reconcile_january(cluster.advance_to("01-09").report_requests(LAB, 8).report_requests(SHOP, 1));
     assert!(
         matches!(&differences[..], [(true, unrated), (false, unowned)] if unrated.contains("no period") && unowned.contains("no organisation")),
         "{differences:?}"
@@ -193,7 +206,7 @@ fn reports_unrated_and_unowned_usage() {
 #[test]
 fn modified_invoice_raises_alarm() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01");
+    cluster.advance_to("01-09").report_requests(SHOP, 100).advance_to("02-01");
     let sealed_invoice = seal(cluster.draft(1, "01"), cluster.now, false);
     cluster.store_invoice(v1::Invoice { total: "0.10".to_owned(), ..sealed_invoice });
     assert!(

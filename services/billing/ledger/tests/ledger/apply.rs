@@ -13,28 +13,35 @@ const RESTORED_US: Origin = Origin { incarnation: Incarnation(2), ..US };
 #[test]
 fn counts_each_report_once_in_any_order() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.write(US, [3, 1, 3, 5, 2, 1, 4, 5].map(|number| counts(number, MARCH, &[row(1, 0, 1 << number)])));
-    ledger.write(US, [Frame::Counts(v1::NodeCounts { boot: 2, ..report(1, MARCH, &[row(1, 0, 1)]) })]);
-    assert_eq!(ledger.month_total(US, Egress, MARCH), 63);
+    ledger.write(
+        US,
+        [3, 1, 3, 5, 2, 1, 4, 5]
+            .map(|number| report_frame(number, MARCH_START_MS, &[usage_row(1, 0, 1 << number)])),
+    );
+    ledger.write(
+        US,
+        [Frame::Counts(v1::NodeCounts { boot: 2, ..report(1, MARCH_START_MS, &[usage_row(1, 0, 1)]) })],
+    );
+    assert_eq!(ledger.month_total(US, Egress, MARCH_START_MS), 63);
     ledger.check_invariants();
 }
 
 #[test]
 fn ignores_stale_readings() {
     let mut ledger = TestLedger::with_defaults();
-    let [first_reading, second_reading] =
-        [(1, 100), (2, 250)].map(|(end, bytes)| readings(US, MARCH + end, &[lane(1, end, bytes, bytes)]));
-    let trimmed_reading = readings(US, MARCH + 2, &[lane(1, 2, 250, 150)]);
+    let [first_reading, second_reading] = [(1, 100), (2, 250)]
+        .map(|(end, bytes)| readings_frame(US, MARCH_START_MS + end, &[lane_reading(1, end, bytes, bytes)]));
+    let trimmed_reading = readings_frame(US, MARCH_START_MS + 2, &[lane_reading(1, 2, 250, 150)]);
     ledger
         .write(US, [second_reading.clone(), first_reading.clone(), trimmed_reading, second_reading.clone()]);
     ledger.write(EU, [first_reading.clone(), first_reading]);
-    assert_eq!([Ingress, Transfer].map(|meter| ledger.month_total(US, meter, MARCH)), [250, 0]);
-    assert_eq!([Ingress, Transfer].map(|meter| ledger.month_total(EU, meter, MARCH)), [0, 100]);
+    assert_eq!([Ingress, Transfer].map(|meter| ledger.month_total(US, meter, MARCH_START_MS)), [250, 0]);
+    assert_eq!([Ingress, Transfer].map(|meter| ledger.month_total(EU, meter, MARCH_START_MS)), [0, 100]);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 150);
     assert_eq!(
         (
-            ledger.inner.transferred_bytes(SHOP, month(MARCH)),
-            ledger.inner.transferred_bytes(SHOP, month(APRIL))
+            ledger.inner.transferred_bytes(SHOP, month_of(MARCH_START_MS)),
+            ledger.inner.transferred_bytes(SHOP, month_of(APRIL_START_MS))
         ),
         (100, 0)
     );
@@ -44,66 +51,79 @@ fn ignores_stale_readings() {
 fn bytes_before_metering_count_as_storage_only() {
     let mut ledger = TestLedger::with_defaults();
     let preexisting_lane =
-        |stream, bytes| v1::LaneReading { predates: true, ..lane(stream, bytes, bytes, bytes) };
+        |stream, bytes| v1::LaneReading { predates: true, ..lane_reading(stream, bytes, bytes, bytes) };
     // The first shard leader dies in the middle of its scan, so `through_ms` is 0.
     ledger.write(
         US,
         [Frame::Readings(v1::ShardReadings {
             through_ms: 0,
-            ..shard_readings(US, MARCH, &[preexisting_lane(1, 5_000)])
+            ..shard_readings(US, MARCH_START_MS, &[preexisting_lane(1, 5_000)])
         })],
     );
     ledger.write(
         US,
-        [readings(
+        [readings_frame(
             US,
-            MARCH + 1,
-            &[preexisting_lane(1, 5_001), preexisting_lane(2, 7_000), lane(3, 20, 20, 20)],
+            MARCH_START_MS + 1,
+            &[preexisting_lane(1, 5_001), preexisting_lane(2, 7_000), lane_reading(3, 20, 20, 20)],
         )],
     );
     // Stream 4 predates metering but was empty during the first scan, so its bytes count as ingress.
-    ledger.write(US, [readings(US, MARCH + 2, &[preexisting_lane(4, 300)])]);
-    assert_eq!(ledger.month_total(US, Ingress, MARCH), 321);
+    ledger.write(US, [readings_frame(US, MARCH_START_MS + 2, &[preexisting_lane(4, 300)])]);
+    assert_eq!(ledger.month_total(US, Ingress, MARCH_START_MS), 321);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 12_321);
 }
 
 #[test]
 fn unfetched_bytes_are_not_transfer() {
     let mut ledger = TestLedger::with_defaults();
-    let lane_with_unfetched =
-        |bytes| v1::LaneReading { unfetched_from: 100, unfetched_to: 900, ..lane(1, bytes, bytes, 0) };
+    let lane_with_unfetched = |bytes| v1::LaneReading {
+        unfetched_from: 100,
+        unfetched_to: 900,
+        ..lane_reading(1, bytes, bytes, 0)
+    };
     ledger.write(
         EU,
-        [lane(1, 60, 60, 0), lane_with_unfetched(950), lane_with_unfetched(990)]
-            .map(|lane| readings(US, MARCH, &[lane])),
+        [lane_reading(1, 60, 60, 0), lane_with_unfetched(950), lane_with_unfetched(990)]
+            .map(|lane| readings_frame(US, MARCH_START_MS, &[lane])),
     );
-    ledger.write(US, [readings(US, MARCH, &[lane(1, 990, 985, 0)])]);
-    assert_eq!(ledger.month_total(EU, Transfer, MARCH), 190);
+    ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 990, 985, 0)])]);
+    assert_eq!(ledger.month_total(EU, Transfer, MARCH_START_MS), 190);
     assert_eq!(ledger.differences(), []);
 }
 
 #[test]
 fn storage_usage_splits_at_midnight_and_ends_on_stream_deletion() {
     let mut ledger = TestLedger::with_defaults();
-    let (created_at, deleted_at) = (APRIL - 10 * SECOND, APRIL + DAY + 5 * SECOND);
+    let (created_at, deleted_at) = (APRIL_START_MS - 10 * SECOND_MS, APRIL_START_MS + DAY_MS + 5 * SECOND_MS);
     ledger.seal_and_write(
         US,
         created_at,
-        [lifecycle_frame(1, created_at, false), readings(US, created_at, &[lane(1, 1, 3, 3)])],
+        [lifecycle_frame(1, created_at, false), readings_frame(US, created_at, &[lane_reading(1, 1, 3, 3)])],
     );
     ledger.seal_and_write(
         US,
         deleted_at,
         [lifecycle_frame(1, deleted_at, true), lifecycle_frame(1, created_at, false)],
     );
-    ledger.seal_and_write(US, deleted_at + HOUR, [readings(US, deleted_at + HOUR, &[lane(1, 2, 8, 8)])]);
-    ledger.seal_and_write(US, APRIL + 9 * DAY, []);
+    ledger.seal_and_write(
+        US,
+        deleted_at + HOUR_MS,
+        [readings_frame(US, deleted_at + HOUR_MS, &[lane_reading(1, 2, 8, 8)])],
+    );
+    ledger.seal_and_write(US, APRIL_START_MS + 9 * DAY_MS, []);
     assert_eq!(
-        (ledger.daily_usage(US, Storage, MARCH)[30], ledger.month_total(US, Streams, MARCH)),
+        (
+            ledger.daily_usage(US, Storage, MARCH_START_MS)[30],
+            ledger.month_total(US, Streams, MARCH_START_MS)
+        ),
         (30, 10)
     );
-    assert_eq!(ledger.daily_usage(US, Storage, APRIL)[..3], [3 * 86_400, 15, 0]);
-    assert_eq!((ledger.month_total(US, Streams, APRIL), ledger.month_total(US, Ingress, APRIL)), (86_405, 5));
+    assert_eq!(ledger.daily_usage(US, Storage, APRIL_START_MS)[..3], [3 * 86_400, 15, 0]);
+    assert_eq!(
+        (ledger.month_total(US, Streams, APRIL_START_MS), ledger.month_total(US, Ingress, APRIL_START_MS)),
+        (86_405, 5)
+    );
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 0);
     ledger.check_invariants();
 }
@@ -113,17 +133,23 @@ fn open_window_is_visible_and_emitted_when_sealed() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(
         US,
-        [readings(US, MARCH, &[lane(1, 1, 10, 10)]), counts(1, MARCH + 7 * SECOND, &[row(1, 10, 4)])],
+        [
+            readings_frame(US, MARCH_START_MS, &[lane_reading(1, 1, 10, 10)]),
+            report_frame(1, MARCH_START_MS + 7 * SECOND_MS, &[usage_row(1, 10, 4)]),
+        ],
     );
-    assert_eq!([Ingress, Egress, Storage].map(|meter| ledger.month_total(US, meter, MARCH)), [10, 4, 70]);
+    assert_eq!(
+        [Ingress, Egress, Storage].map(|meter| ledger.month_total(US, meter, MARCH_START_MS)),
+        [10, 4, 70]
+    );
     ledger.check_invariants();
     ledger.events.clear();
-    ledger.seal_and_write(US, MARCH + 3 * HOUR, []);
+    ledger.seal_and_write(US, MARCH_START_MS + 3 * HOUR_MS, []);
     let sealed_windows = ledger.events.iter().filter_map(|event| match event {
         LedgerEvent::Sealed(usage) => Some((
             usage.meter,
-            (usage.start_time.0 - MARCH) / HOUR,
-            (usage.end_time.0 - MARCH) / HOUR,
+            (usage.start_time.0 - MARCH_START_MS) / HOUR_MS,
+            (usage.end_time.0 - MARCH_START_MS) / HOUR_MS,
             usage.quantity,
         )),
         _ => None,
@@ -135,25 +161,28 @@ fn open_window_is_visible_and_emitted_when_sealed() {
 #[test]
 fn late_usage_adjusts_its_day() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 10, 10)])]);
-    let late_window = APRIL - HOUR;
+    ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 1, 10, 10)])]);
+    let late_window = APRIL_START_MS - HOUR_MS;
     ledger.seal_and_write(
         US,
-        APRIL + HOUR,
-        [counts(1, late_window, &[row(1, 0, 9)]), readings(US, late_window, &[lane(1, 1, 10, 4)])],
+        APRIL_START_MS + HOUR_MS,
+        [
+            report_frame(1, late_window, &[usage_row(1, 0, 9)]),
+            readings_frame(US, late_window, &[lane_reading(1, 1, 10, 4)]),
+        ],
     );
     let expected = [
         (Egress, late_window, 9, "late"),
         (Storage, late_window, -6 * 3_600, "late"),
-        (Storage, APRIL, -6 * 3_600, "late"),
+        (Storage, APRIL_START_MS, -6 * 3_600, "late"),
     ];
     assert_eq!(ledger.adjustments(), expected);
-    assert_eq!(ledger.daily_usage(US, Egress, MARCH)[30], 9);
+    assert_eq!(ledger.daily_usage(US, Egress, MARCH_START_MS)[30], 9);
     let adjustments =
-        ledger.inner.usage(&Default::default(), month(MARCH), &|_, _| true).unwrap().adjustments;
+        ledger.inner.usage(&Default::default(), month_of(MARCH_START_MS), &|_, _| true).unwrap().adjustments;
     assert_eq!(
         (adjustments.len(), &*adjustments[0].counted, &*adjustments[0].tenant, adjustments[0].booked_ms),
-        (2, "-21600", "shop", APRIL + HOUR)
+        (2, "-21600", "shop", APRIL_START_MS + HOUR_MS)
     );
     ledger.check_invariants();
 }
@@ -161,20 +190,27 @@ fn late_usage_adjusts_its_day() {
 #[test]
 fn records_usage_from_wrong_clock_at_current_time() {
     let mut ledger = TestLedger::with_defaults();
-    let now = MARCH + 2 * MINUTE;
+    let now = MARCH_START_MS + 2 * MINUTE_MS;
     ledger.write(
         US,
-        [counts(1, APRIL, &[row(1, 0, 5)]), readings(US, u64::MAX, &[lane(1, 1, 6, 6)]), seal(MARCH, now)],
+        [
+            report_frame(1, APRIL_START_MS, &[usage_row(1, 0, 5)]),
+            readings_frame(US, u64::MAX, &[lane_reading(1, 1, 6, 6)]),
+            seal_frame(MARCH_START_MS, now),
+        ],
     );
-    ledger.write(US, [counts(2, SECOND, &[row(1, 0, 7)]), seal(MARCH, now + SECOND)]);
+    ledger.write(
+        US,
+        [report_frame(2, SECOND_MS, &[usage_row(1, 0, 7)]), seal_frame(MARCH_START_MS, now + SECOND_MS)],
+    );
     let expected = [
-        (Egress, MARCH, 5, "clock ahead"),
-        (Ingress, MARCH, 6, "clock ahead"),
-        (Egress, MARCH, 7, "clock behind"),
+        (Egress, MARCH_START_MS, 5, "clock ahead"),
+        (Ingress, MARCH_START_MS, 6, "clock ahead"),
+        (Egress, MARCH_START_MS, 7, "clock behind"),
     ];
     assert_eq!(ledger.adjustments(), expected);
-    assert_eq!([Egress, Storage].map(|meter| ledger.month_total(US, meter, MARCH)), [12, 6]);
-    assert_eq!(ledger.inner.daily_usage(SHOP, month(APRIL)), []);
+    assert_eq!([Egress, Storage].map(|meter| ledger.month_total(US, meter, MARCH_START_MS)), [12, 6]);
+    assert_eq!(ledger.inner.daily_usage(SHOP, month_of(APRIL_START_MS)), []);
     let differences = ledger.differences();
     assert_eq!((differences.len(), differences[0].node), (1, 1));
     assert!(
@@ -189,14 +225,17 @@ fn records_usage_from_wrong_clock_at_current_time() {
 #[test]
 fn records_usage_on_day_of_restart_after_outage() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 10, 10)])]);
-    let restart_time = MARCH + 7 * DAY;
+    ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 1, 10, 10)])]);
+    let restart_time = MARCH_START_MS + 7 * DAY_MS;
     ledger.write(
         US,
-        [readings(US, restart_time, &[lane(1, 2, 30, 30)]), seal(restart_time, restart_time + SECOND)],
+        [
+            readings_frame(US, restart_time, &[lane_reading(1, 2, 30, 30)]),
+            seal_frame(restart_time, restart_time + SECOND_MS),
+        ],
     );
-    assert_eq!(ledger.daily_usage(US, Ingress, MARCH)[7], 20);
-    assert_eq!(ledger.month_total(US, Storage, MARCH), 7 * 864_000 + 30);
+    assert_eq!(ledger.daily_usage(US, Ingress, MARCH_START_MS)[7], 20);
+    assert_eq!(ledger.month_total(US, Storage, MARCH_START_MS), 7 * 864_000 + 30);
     assert_eq!((ledger.adjustments(), ledger.differences()), (vec![], vec![]));
     ledger.check_invariants();
 }
@@ -204,53 +243,71 @@ fn records_usage_on_day_of_restart_after_outage() {
 #[test]
 fn ignores_large_clock_jump_unless_it_persists() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 10, 10)])]);
-    let jumped_time = MARCH + 1_000 * DAY;
+    ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 1, 10, 10)])]);
+    let jumped_time = MARCH_START_MS + 1_000 * DAY_MS;
     ledger.seal_and_write(US, jumped_time, []);
-    ledger.seal_and_write(US, jumped_time + HOUR, []);
+    ledger.seal_and_write(US, jumped_time + HOUR_MS, []);
     assert_eq!(
         (ledger.inner.watermark(US.region), ledger.alarms()),
-        (Timestamp(MARCH), vec![("reports".into(), 1)])
+        (Timestamp(MARCH_START_MS), vec![("reports".into(), 1)])
     );
-    ledger.seal_and_write(US, MARCH + HOUR, [counts(1, MARCH + HOUR, &[row(1, 0, 5)])]);
-    assert_eq!((ledger.month_total(US, Storage, MARCH), ledger.adjustments()), (36_000, vec![]));
+    ledger.seal_and_write(
+        US,
+        MARCH_START_MS + HOUR_MS,
+        [report_frame(1, MARCH_START_MS + HOUR_MS, &[usage_row(1, 0, 5)])],
+    );
+    assert_eq!((ledger.month_total(US, Storage, MARCH_START_MS), ledger.adjustments()), (36_000, vec![]));
 
-    (0..10).for_each(|day| ledger.seal_and_write(US, jumped_time + day * DAY, []));
-    assert_eq!(ledger.inner.watermark(US.region), Timestamp(jumped_time + 9 * DAY));
+    (0..10).for_each(|day| ledger.seal_and_write(US, jumped_time + day * DAY_MS, []));
+    assert_eq!(ledger.inner.watermark(US.region), Timestamp(jumped_time + 9 * DAY_MS));
     ledger.check_invariants();
 }
 
 #[test]
 fn clock_rollback_keeps_windows_sealed_and_loses_no_usage() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.seal_and_write(US, APRIL + DAY, []);
-    let now = MARCH + DAY;
-    ledger.seal_and_write(US, now, [counts(1, now, &[row(1, 0, 5)]), readings(US, now, &[lane(1, 1, 1, 1)])]);
+    ledger.seal_and_write(US, APRIL_START_MS + DAY_MS, []);
+    let now = MARCH_START_MS + DAY_MS;
+    ledger.seal_and_write(
+        US,
+        now,
+        [report_frame(1, now, &[usage_row(1, 0, 5)]), readings_frame(US, now, &[lane_reading(1, 1, 1, 1)])],
+    );
     assert_eq!(ledger.inner.watermark(US.region), Timestamp(now), "March is not over");
     assert_eq!(ledger.adjustments()[0], (Egress, now, 5, "sealed while clocks were ahead"));
     assert_eq!(ledger.alarms(), [("reports".into(), 1)]);
-    ledger.seal_and_write(US, APRIL + 2 * DAY, []);
-    assert_eq!(ledger.month_total(US, Storage, MARCH), 30 * 86_400);
+    ledger.seal_and_write(US, APRIL_START_MS + 2 * DAY_MS, []);
+    assert_eq!(ledger.month_total(US, Storage, MARCH_START_MS), 30 * 86_400);
     ledger.check_invariants();
 }
 
 #[test]
 fn new_incarnation_continues_from_previous_lane() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.write(US, [counts(1, MARCH, &[row(1, 0, 1)]), readings(US, MARCH, &[lane(1, 9, 90, 90)])]);
-    let shorter_scan =
-        v1::ShardReadings { seq: 3, ..shard_readings(US, MARCH + HOUR, &[lane(1, 3, 30, 30)]) };
-    let resent_reports = [1, 2].map(|number| counts(number, MARCH, &[row(1, 0, number)]));
+    ledger.write(
+        US,
+        [
+            report_frame(1, MARCH_START_MS, &[usage_row(1, 0, 1)]),
+            readings_frame(US, MARCH_START_MS, &[lane_reading(1, 9, 90, 90)]),
+        ],
+    );
+    let shorter_scan = v1::ShardReadings {
+        seq: 3,
+        ..shard_readings(US, MARCH_START_MS + HOUR_MS, &[lane_reading(1, 3, 30, 30)])
+    };
+    let resent_reports =
+        [1, 2].map(|number| report_frame(number, MARCH_START_MS, &[usage_row(1, 0, number)]));
     ledger.seal_and_write(
         RESTORED_US,
-        MARCH + HOUR,
+        MARCH_START_MS + HOUR_MS,
         resent_reports.into_iter().chain([Frame::Readings(shorter_scan)]),
     );
-    assert_eq!([Ingress, Egress].map(|meter| ledger.month_total(US, meter, MARCH)), [90, 3]);
+    assert_eq!([Ingress, Egress].map(|meter| ledger.month_total(US, meter, MARCH_START_MS)), [90, 3]);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 30);
-    assert_eq!(ledger.adjustments(), [(Egress, MARCH, 2, "after a restore")]);
+    assert_eq!(ledger.adjustments(), [(Egress, MARCH_START_MS, 2, "after a restore")]);
 
-    let (ledger_before, value) = (ledger.inner.clone(), encode_frame(counts(3, MARCH, &[row(1, 0, 4)])));
+    let (ledger_before, value) =
+        (ledger.inner.clone(), encode_frame(report_frame(3, MARCH_START_MS, &[usage_row(1, 0, 4)])));
     assert_eq!(ledger.inner.apply(US, Offset::ZERO, &value), Ok(()));
     assert_eq!(
         ledger.inner.apply(US, ledger_before.next_offset(US), &value),
@@ -262,14 +319,22 @@ fn new_incarnation_continues_from_previous_lane() {
 #[test]
 fn ignores_zero_and_system_usage_and_survives_u64_max_bytes() {
     let mut ledger = TestLedger::with_defaults();
-    let system_row = v1::CountedRow { tenant: u32::MAX, ..row(1, 5, 5) };
-    ledger
-        .write(US, [counts(1, MARCH, &[row(1, 0, 0), system_row]), readings(US, MARCH, &[lane(1, 0, 0, 0)])]);
+    let system_row = v1::CountedRow { tenant: u32::MAX, ..usage_row(1, 5, 5) };
+    ledger.write(
+        US,
+        [
+            report_frame(1, MARCH_START_MS, &[usage_row(1, 0, 0), system_row]),
+            readings_frame(US, MARCH_START_MS, &[lane_reading(1, 0, 0, 0)]),
+        ],
+    );
     assert_eq!((ledger.inner.tenants().len(), ledger.events.len()), (0, 0));
 
-    let max_size_lanes = [1, 2].map(|stream| lane(stream, 1, u64::MAX, u64::MAX));
-    ledger.write(US, [readings(US, MARCH + 1, &max_size_lanes), seal(APRIL, APRIL)]);
-    assert_eq!(ledger.month_total(US, Storage, MARCH), 2 * u128::from(u64::MAX) * 31 * 86_400);
+    let max_size_lanes = [1, 2].map(|stream| lane_reading(stream, 1, u64::MAX, u64::MAX));
+    ledger.write(
+        US,
+        [readings_frame(US, MARCH_START_MS + 1, &max_size_lanes), seal_frame(APRIL_START_MS, APRIL_START_MS)],
+    );
+    assert_eq!(ledger.month_total(US, Storage, MARCH_START_MS), 2 * u128::from(u64::MAX) * 31 * 86_400);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), u64::MAX);
     ledger.check_invariants();
 }
@@ -277,14 +342,14 @@ fn ignores_zero_and_system_usage_and_survives_u64_max_bytes() {
 #[test]
 fn prunes_details_after_thirteen_months_but_keeps_days() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 10, 10)])]);
-    let has_stream = |ledger: &TestLedger, at| {
-        ledger.inner.detailed_usage(SHOP, month(at)).iter().all(|row| row.stream.is_some())
+    ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 1, 10, 10)])]);
+    let has_stream_detail = |ledger: &TestLedger, at| {
+        ledger.inner.detailed_usage(SHOP, month_of(at)).iter().all(|row| row.stream.is_some())
     };
-    ledger.seal_and_write(US, MARCH + 400 * DAY, []);
-    assert!(has_stream(&ledger, MARCH));
-    ledger.seal_and_write(US, MARCH + 430 * DAY, []);
-    assert!(!has_stream(&ledger, MARCH) && has_stream(&ledger, APRIL));
-    assert_eq!(ledger.month_total(US, Ingress, MARCH), 10);
+    ledger.seal_and_write(US, MARCH_START_MS + 400 * DAY_MS, []);
+    assert!(has_stream_detail(&ledger, MARCH_START_MS));
+    ledger.seal_and_write(US, MARCH_START_MS + 430 * DAY_MS, []);
+    assert!(!has_stream_detail(&ledger, MARCH_START_MS) && has_stream_detail(&ledger, APRIL_START_MS));
+    assert_eq!(ledger.month_total(US, Ingress, MARCH_START_MS), 10);
     ledger.check_invariants();
 }

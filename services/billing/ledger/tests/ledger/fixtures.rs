@@ -9,20 +9,20 @@ use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-pub const SECOND: u64 = 1_000;
-pub const MINUTE: u64 = 60 * SECOND;
-pub const HOUR: u64 = 60 * MINUTE;
-pub const DAY: u64 = 24 * HOUR;
+pub const SECOND_MS: u64 = 1_000;
+pub const MINUTE_MS: u64 = 60 * SECOND_MS;
+pub const HOUR_MS: u64 = 60 * MINUTE_MS;
+pub const DAY_MS: u64 = 24 * HOUR_MS;
 /// The start of 2026-03-01 in Unix milliseconds.
-pub const MARCH: u64 = 1_772_323_200_000;
-pub const APRIL: u64 = MARCH + 31 * DAY;
+pub const MARCH_START_MS: u64 = 1_772_323_200_000;
+pub const APRIL_START_MS: u64 = MARCH_START_MS + 31 * DAY_MS;
 
 pub const US: Origin = Origin::first(RegionId(1));
 pub const EU: Origin = Origin::first(RegionId(2));
 /// The tenant that the test usage rows and lane readings belong to.
 pub const SHOP: TenantId = TenantId(7);
 
-pub fn month(ms: u64) -> Month {
+pub fn month_of(ms: u64) -> Month {
     Month::of(Timestamp(ms))
 }
 
@@ -46,13 +46,13 @@ pub fn encode_frame(frame: Frame) -> Vec<u8> {
     v1::UsageFrame { frame: Some(frame) }.encode_to_vec()
 }
 
-pub fn row(stream: u64, ingress_bytes: u64, egress_bytes: u64) -> v1::CountedRow {
+pub fn usage_row(stream: u64, ingress_bytes: u64, egress_bytes: u64) -> v1::CountedRow {
     v1::CountedRow { tenant: SHOP.0, stream, ingress_bytes, egress_bytes, ..Default::default() }
 }
 
 /// Builds a report from the first boot of node 1, with hourly windows.
 pub fn report(number: u64, at_ms: u64, rows: &[v1::CountedRow]) -> v1::NodeCounts {
-    let (window_ms, rows) = (at_ms / HOUR * HOUR, rows.to_vec());
+    let (window_ms, rows) = (at_ms / HOUR_MS * HOUR_MS, rows.to_vec());
     v1::NodeCounts {
         node: 1,
         boot: 1,
@@ -65,11 +65,11 @@ pub fn report(number: u64, at_ms: u64, rows: &[v1::CountedRow]) -> v1::NodeCount
     }
 }
 
-pub fn counts(number: u64, at_ms: u64, rows: &[v1::CountedRow]) -> Frame {
+pub fn report_frame(number: u64, at_ms: u64, rows: &[v1::CountedRow]) -> Frame {
     Frame::Counts(report(number, at_ms, rows))
 }
 
-pub fn lane(stream: u64, end: u64, bytes: u64, kept_bytes: u64) -> v1::LaneReading {
+pub fn lane_reading(stream: u64, end: u64, bytes: u64, kept_bytes: u64) -> v1::LaneReading {
     v1::LaneReading { tenant: SHOP.0, stream, end, bytes, kept_bytes, ..Default::default() }
 }
 
@@ -80,14 +80,14 @@ pub fn shard_readings(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> 
         shard: 0,
         node: 1,
         seq: at_ms,
-        window_ms: at_ms / HOUR * HOUR,
+        window_ms: at_ms / HOUR_MS * HOUR_MS,
         at_ms,
         through_ms: at_ms,
         lanes: lanes.to_vec(),
     }
 }
 
-pub fn readings(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> Frame {
+pub fn readings_frame(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> Frame {
     Frame::Readings(shard_readings(origin, at_ms, lanes))
 }
 
@@ -96,27 +96,27 @@ pub fn lifecycle_frame(stream: u64, at_ms: u64, deleted: bool) -> Frame {
     Frame::Lives(v1::StreamLives { lives, ..Default::default() })
 }
 
-pub fn seal(through_ms: u64, present_ms: u64) -> Frame {
-    Frame::Seal(v1::WindowSeal { through_ms, present_ms, window_length_ms: HOUR, ..Default::default() })
+pub fn seal_frame(through_ms: u64, present_ms: u64) -> Frame {
+    Frame::Seal(v1::WindowSeal { through_ms, present_ms, window_length_ms: HOUR_MS, ..Default::default() })
 }
 
 pub fn fact(number: u64, at_ms: u64, fact: Fact) -> v1::BillingFact {
     v1::BillingFact { number, at_ms, fact: Some(fact) }
 }
 
-pub fn region(origin: Origin, name: &str) -> Fact {
+pub fn region_fact(origin: Origin, name: &str) -> Fact {
     Fact::Region(v1::RegionFact { id: origin.region.0.into(), name: name.to_owned() })
 }
 
-pub fn tenant(id: u32, name: &str, deleted: bool) -> Fact {
+pub fn tenant_fact(id: u32, name: &str, deleted: bool) -> Fact {
     Fact::Tenant(v1::TenantFact { id, name: name.to_owned(), deleted })
 }
 
-pub fn stream(id: u64, tenant: u32, name: &str, deleted: bool) -> Fact {
+pub fn stream_fact(id: u64, tenant: u32, name: &str, deleted: bool) -> Fact {
     Fact::Stream(v1::StreamFact { id, tenant, name: name.to_owned(), deleted })
 }
 
-pub fn organisation(id: u64, name: &str, tenants: &[u32]) -> Fact {
+pub fn organisation_fact(id: u64, name: &str, tenants: &[u32]) -> Fact {
     let tenants = tenants.iter().map(|&id| v1::OrganisationTenant { id, ..Default::default() }).collect();
     Fact::Organisation(v1::Organisation { id, name: name.to_owned(), tenants, ..Default::default() })
 }
@@ -133,13 +133,15 @@ impl TestLedger {
     /// Starts on 1 March with regions us and eu, and tenant shop with streams orders (1) and clicks (2).
     pub fn with_defaults() -> Self {
         let mut ledger = Self::default();
-        let metering = Fact::Metering(v1::Metering { since_ms: MARCH, window_ms: HOUR });
-        let streams = [stream(1, SHOP.0, "orders", false), stream(2, SHOP.0, "clicks", false)];
-        ledger
-            .add_facts(MARCH, [metering, region(US, "us"), region(EU, "eu"), tenant(SHOP.0, "shop", false)]);
-        ledger.add_facts(MARCH, streams);
-        ledger.write(US, [seal(MARCH, MARCH)]);
-        ledger.write(EU, [seal(MARCH, MARCH)]);
+        let metering = Fact::Metering(v1::Metering { since_ms: MARCH_START_MS, window_ms: HOUR_MS });
+        let streams = [stream_fact(1, SHOP.0, "orders", false), stream_fact(2, SHOP.0, "clicks", false)];
+        ledger.add_facts(
+            MARCH_START_MS,
+            [metering, region_fact(US, "us"), region_fact(EU, "eu"), tenant_fact(SHOP.0, "shop", false)],
+        );
+        ledger.add_facts(MARCH_START_MS, streams);
+        ledger.write(US, [seal_frame(MARCH_START_MS, MARCH_START_MS)]);
+        ledger.write(EU, [seal_frame(MARCH_START_MS, MARCH_START_MS)]);
         ledger
     }
 
@@ -154,18 +156,18 @@ impl TestLedger {
 
     /// Writes a seal frame that closes all usage windows before `at_ms`, followed by `frames`.
     pub fn seal_and_write(&mut self, origin: Origin, at_ms: u64, frames: impl IntoIterator<Item = Frame>) {
-        self.write(origin, [seal(at_ms / HOUR * HOUR, at_ms)].into_iter().chain(frames));
+        self.write(origin, [seal_frame(at_ms / HOUR_MS * HOUR_MS, at_ms)].into_iter().chain(frames));
     }
 
     pub fn add_facts(&mut self, at_ms: u64, facts: impl IntoIterator<Item = Fact>) {
-        let numbered_facts = facts.into_iter().zip(self.inner.facts().applied_through() + 1..);
+        let numbered_facts = facts.into_iter().zip(self.inner.facts().last_applied_number() + 1..);
         let facts = numbered_facts.map(|(kind, number)| fact(number, at_ms, kind)).collect();
         self.write(US, [Frame::Facts(v1::BillingFacts { facts })]);
     }
 
     /// Returns the daily usage of tenant `shop` in the month of `at_ms`.
     pub fn daily_usage(&self, origin: Origin, meter: Meter, at_ms: u64) -> [Counted; 31] {
-        let rows = self.inner.daily_usage(SHOP, month(at_ms));
+        let rows = self.inner.daily_usage(SHOP, month_of(at_ms));
         rows.iter()
             .find(|row| (row.region, row.meter) == (origin.region, meter))
             .map_or([0; 31], |row| row.daily_quantities)
@@ -189,15 +191,15 @@ impl TestLedger {
     }
 
     pub fn differences(&self) -> Vec<v1::UsageDifference> {
-        self.inner.reconciliation(month(MARCH)).differences
+        self.inner.reconciliation(month_of(MARCH_START_MS)).differences
     }
 
     pub fn alarms(&self) -> Vec<(String, u64)> {
         self.inner.alarm_counts(Timestamp(0)).into_iter().collect()
     }
 
-    /// Checks that added usage sums to the daily totals, and those to the detailed totals. On sealed days, windows plus
-    /// adjustments must match too. No event may be emitted twice.
+    /// Checks that the `Added` events sum to the daily totals, and the daily totals to the detailed totals. On sealed
+    /// days, the `Sealed` and `Adjusted` events must also sum to the daily totals. No event may be emitted twice.
     pub fn check_invariants(&self) {
         let (mut added_usage, mut exported_usage, mut seen_ids) =
             (UsageByDay::new(), UsageByDay::new(), BTreeSet::new());
@@ -212,20 +214,24 @@ impl TestLedger {
                 }
                 LedgerEvent::Sealed(item) => {
                     assert!(seen_ids.insert(item.id()), "{item:?} was emitted twice");
-                    let key = (item.region, item.tenant, item.meter, Day::of(item.start_time));
-                    *exported_usage.entry(key).or_default() += i128::try_from(item.quantity).unwrap();
+                    let day_key = (item.region, item.tenant, item.meter, Day::of(item.start_time));
+                    *exported_usage.entry(day_key).or_default() += i128::try_from(item.quantity).unwrap();
                 }
                 LedgerEvent::Adjusted(item) => {
                     assert!(seen_ids.insert(item.id()), "{item:?} was emitted twice");
-                    let key = (item.frame.origin.region, item.tenant, item.meter, Day::of(item.window_start));
-                    *exported_usage.entry(key).or_default() += item.quantity;
+                    let day_key =
+                        (item.frame.origin.region, item.tenant, item.meter, Day::of(item.window_start));
+                    *exported_usage.entry(day_key).or_default() += item.quantity;
                 }
                 LedgerEvent::Invoice(invoice) => assert!(seen_ids.insert(invoice.number.clone())),
             }
         }
 
-        let months: BTreeSet<_> =
-            added_usage.keys().map(|key| key.3.month()).flat_map(|item| [item, item.next()]).collect();
+        let months: BTreeSet<_> = added_usage
+            .keys()
+            .map(|day_key| day_key.3.month())
+            .flat_map(|item| [item, item.next()])
+            .collect();
         let mut days = UsageByDay::new();
         for (tenant, month) in
             self.inner.tenants().into_iter().flat_map(|tenant| months.iter().map(move |item| (tenant, *item)))
@@ -247,7 +253,9 @@ impl TestLedger {
         added_usage.retain(|_, counted| *counted != 0);
         assert_eq!(added_usage, days, "what was added");
         for sums in [&mut exported_usage, &mut days] {
-            sums.retain(|key, counted| *counted != 0 && key.3.end() <= self.inner.watermark(key.0));
+            sums.retain(|day_key, counted| {
+                *counted != 0 && day_key.3.end() <= self.inner.watermark(day_key.0)
+            });
         }
         assert_eq!(exported_usage, days, "windows and adjustments");
     }

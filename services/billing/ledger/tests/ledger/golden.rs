@@ -8,39 +8,45 @@ use crate::fixtures::*;
 
 #[test]
 fn frame_encoding_is_stable() {
-    let counted_row = v1::CountedRow { principal: 1, doubtful_bytes: 3, requests: 5, ..row(1, 2, 4) };
+    let counted_row = v1::CountedRow { principal: 1, doubtful_bytes: 3, requests: 5, ..usage_row(1, 2, 4) };
     let reading = v1::LaneReading {
         partition: 2,
         predates: true,
         unfetched_from: 6,
         unfetched_to: 8,
-        ..lane(1, 3, 9, 5)
+        ..lane_reading(1, 3, 9, 5)
     };
     let lifecycle_records =
-        vec![v1::StreamLife { tenant: 7, stream: 1, at_ms: MARCH + SECOND, deleted: true }];
+        vec![v1::StreamLife { tenant: 7, stream: 1, at_ms: MARCH_START_MS + SECOND_MS, deleted: true }];
     let window_seal = v1::WindowSeal {
-        through_ms: MARCH + HOUR,
-        present_ms: MARCH + HOUR + SECOND,
-        window_length_ms: HOUR,
+        through_ms: MARCH_START_MS + HOUR_MS,
+        present_ms: MARCH_START_MS + HOUR_MS + SECOND_MS,
+        window_length_ms: HOUR_MS,
         nodes_missing: true,
         shards_missing: true,
     };
     let frames = [
         (
-            Frame::Facts(v1::BillingFacts { facts: vec![fact(1, MARCH, tenant(7, "shop", false))] }),
+            Frame::Facts(v1::BillingFacts {
+                facts: vec![fact(1, MARCH_START_MS, tenant_fact(7, "shop", false))],
+            }),
             "2a150a1308011080b8c7b5ca332a080807120473686f70",
         ),
         (
             Frame::Counts(v1::NodeCounts {
                 last: true,
                 principals: vec!["ann".into()],
-                ..report(3, MARCH, &[counted_row])
+                ..report(3, MARCH_START_MS, &[counted_row])
             }),
             "0a320801100118032080b8c7b5ca332880b8c7b5ca333080b8c7b5ca33380142\
              0e08071001180120022803300438054a03616e6e",
         ),
         (
-            Frame::Readings(v1::ShardReadings { shard: 4, seq: 9, ..shard_readings(EU, MARCH, &[reading]) }),
+            Frame::Readings(v1::ShardReadings {
+                shard: 4,
+                seq: 9,
+                ..shard_readings(EU, MARCH_START_MS, &[reading])
+            }),
             "12350a04080210011004180120092880b8c7b5ca333080b8c7b5ca333880b8c7\
              b5ca334212080710011802200328093005380140064808",
         ),
@@ -56,9 +62,9 @@ fn frame_encoding_is_stable() {
         assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), expected_hex);
         ledger.write_value(US, &bytes);
     }
-    assert_eq!(Meter::ALL.map(|meter| ledger.month_total(US, meter, MARCH)), [0, 4, 0, 5, 0, 5]);
+    assert_eq!(Meter::ALL.map(|meter| ledger.month_total(US, meter, MARCH_START_MS)), [0, 4, 0, 5, 0, 5]);
     assert_eq!(
         (ledger.inner.facts().tenant_name(SHOP), ledger.inner.watermark(US.region).0),
-        (Some("shop"), MARCH + HOUR)
+        (Some("shop"), MARCH_START_MS + HOUR_MS)
     );
 }

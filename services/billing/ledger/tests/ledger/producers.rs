@@ -12,7 +12,7 @@ use meridian_wire::{Message as _, v1};
 
 use crate::fixtures::*;
 
-const METERING: v1::Metering = v1::Metering { since_ms: MARCH, window_ms: HOUR };
+const METERING: v1::Metering = v1::Metering { since_ms: MARCH_START_MS, window_ms: HOUR_MS };
 const SHARD: ShardId = ShardId { origin: US, no: ShardNo(0) };
 
 /// Unwraps the frames, asserting that each is under 256 KiB.
@@ -22,8 +22,9 @@ fn unwrap_frames(frames: Vec<v1::UsageFrame>) -> Vec<Frame> {
 }
 
 fn unwrap_reports(frames: Vec<v1::UsageFrame>) -> Vec<v1::NodeCounts> {
-    let report = |frame| if let Frame::Counts(report) = frame { report } else { panic!("{frame:?}") };
-    unwrap_frames(frames).into_iter().map(report).collect()
+    let unwrap_report =
+        |frame| if let Frame::Counts(unwrap_report) = frame { unwrap_report } else { panic!("{frame:?}") };
+    unwrap_frames(frames).into_iter().map(unwrap_report).collect()
 }
 
 fn egress_counts(egress_bytes: u64) -> [UsageCounts; 1] {
@@ -35,12 +36,17 @@ fn reports_at_start_then_per_interval_or_idle_window() {
     let mut reporter = Reporter::new(NodeId(1), Boot(1), &METERING);
     let mut emitted_reports = Vec::new();
     for second in 0..=7_200 {
-        let now = Timestamp(MARCH + second * SECOND);
+        let now = Timestamp(MARCH_START_MS + second * SECOND_MS);
         reporter.add(now, egress_counts(u64::from((1..=12).contains(&second) || second == 3_600)));
         for report in unwrap_reports(reporter.due_reports(now)) {
-            let egress: u64 = report.rows.iter().map(|row| row.egress_bytes).sum();
+            let egress_bytes: u64 = report.rows.iter().map(|row| row.egress_bytes).sum();
             assert_eq!(report.through_ms, now.0);
-            emitted_reports.push((report.number, second, (report.window_ms - MARCH) / HOUR, egress));
+            emitted_reports.push((
+                report.number,
+                second,
+                (report.window_ms - MARCH_START_MS) / HOUR_MS,
+                egress_bytes,
+            ));
         }
     }
     assert_eq!(
@@ -52,8 +58,10 @@ fn reports_at_start_then_per_interval_or_idle_window() {
 #[test]
 fn blocked_reporter_keeps_all_counts_in_bounded_memory() {
     let mut reporter = Reporter::new(NodeId(1), Boot(1), &METERING);
-    (0..200).for_each(|hour| reporter.add(Timestamp(MARCH + hour * HOUR + MINUTE), egress_counts(1)));
-    let emitted_reports = unwrap_reports(reporter.final_reports(Timestamp(MARCH + 200 * HOUR)));
+    (0..200).for_each(|hour| {
+        reporter.add(Timestamp(MARCH_START_MS + hour * HOUR_MS + MINUTE_MS), egress_counts(1))
+    });
+    let emitted_reports = unwrap_reports(reporter.final_reports(Timestamp(MARCH_START_MS + 200 * HOUR_MS)));
     assert_eq!(
         (
             emitted_reports.len(),
@@ -70,7 +78,7 @@ fn blocked_reporter_keeps_all_counts_in_bounded_memory() {
 
 #[test]
 fn large_reports_are_split_and_sent_less_often() {
-    let (now, large_value) = (Timestamp(MARCH), u64::MAX - 10_000);
+    let (now, large_value) = (Timestamp(MARCH_START_MS), u64::MAX - 10_000);
     let mut reporter = Reporter::new(NodeId(1), Boot(1), &METERING);
     let large_counts = |number: u64| UsageCounts {
         tenant: SHOP,
@@ -84,22 +92,25 @@ fn large_reports_are_split_and_sent_less_often() {
     reporter.add(now, (0..7_000).map(large_counts));
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, unwrap_frames(reporter.due_reports(now)));
-    assert_eq!(ledger.month_total(US, Meter::Egress, MARCH), 7_000 * u128::from(large_value));
+    assert_eq!(ledger.month_total(US, Meter::Egress, MARCH_START_MS), 7_000 * u128::from(large_value));
     reporter.add(now, (0..7_000).map(large_counts));
-    assert!(reporter.due_reports(Timestamp(MARCH + 4 * MINUTE)).is_empty());
-    assert!(!reporter.due_reports(Timestamp(MARCH + 5 * MINUTE)).is_empty());
+    assert!(reporter.due_reports(Timestamp(MARCH_START_MS + 4 * MINUTE_MS)).is_empty());
+    assert!(!reporter.due_reports(Timestamp(MARCH_START_MS + 5 * MINUTE_MS)).is_empty());
 
     let mut reader = Reader::new(NodeId(1), SHARD, &METERING);
     let large_lane = |number| v1::LaneReading {
         unfetched_from: large_value,
         unfetched_to: large_value,
-        ..lane(large_value + number, large_value, large_value, large_value)
+        ..lane_reading(large_value + number, large_value, large_value, large_value)
     };
     let frames = unwrap_frames(reader.scan(now, Seq(1), (0..6_000).map(large_lane)));
     let completes_scan =
         frames.iter().map(|frame| matches!(frame, Frame::Readings(scan) if scan.through_ms > 0));
     assert_eq!(completes_scan.collect::<Vec<_>>(), [false, false, true]);
-    assert!(!reader.is_due(Timestamp(MARCH + MINUTE)) && reader.is_due(Timestamp(MARCH + 5 * MINUTE)));
+    assert!(
+        !reader.is_due(Timestamp(MARCH_START_MS + MINUTE_MS))
+            && reader.is_due(Timestamp(MARCH_START_MS + 5 * MINUTE_MS))
+    );
 }
 
 #[test]
@@ -109,15 +120,20 @@ fn reader_reports_changes_and_once_per_idle_window() {
         assert!(reader.is_due(Timestamp(at_ms)));
         unwrap_frames(reader.scan(Timestamp(at_ms), Seq(at_ms), lanes.to_vec()))
     };
-    let (first_lane, second_lane, grown_lane) = (lane(1, 1, 5, 5), lane(2, 1, 5, 5), lane(2, 2, 9, 9));
-    assert_eq!(scan_at(MARCH, &[first_lane, second_lane]), [readings(US, MARCH, &[first_lane, second_lane])]);
+    let (first_lane, second_lane, grown_lane) =
+        (lane_reading(1, 1, 5, 5), lane_reading(2, 1, 5, 5), lane_reading(2, 2, 9, 9));
     assert_eq!(
-        scan_at(MARCH + MINUTE, &[first_lane, grown_lane]),
-        [readings(US, MARCH + MINUTE, &[grown_lane])]
+        scan_at(MARCH_START_MS, &[first_lane, second_lane]),
+        [readings_frame(US, MARCH_START_MS, &[first_lane, second_lane])]
     );
-    assert_eq!(scan_at(MARCH + HOUR - 1, &[first_lane]), []);
-    let window_end = v1::ShardReadings { window_ms: MARCH, ..shard_readings(US, MARCH + HOUR, &[]) };
-    assert_eq!(scan_at(MARCH + HOUR, &[]), [Frame::Readings(window_end)]);
+    assert_eq!(
+        scan_at(MARCH_START_MS + MINUTE_MS, &[first_lane, grown_lane]),
+        [readings_frame(US, MARCH_START_MS + MINUTE_MS, &[grown_lane])]
+    );
+    assert_eq!(scan_at(MARCH_START_MS + HOUR_MS - 1, &[first_lane]), []);
+    let window_end =
+        v1::ShardReadings { window_ms: MARCH_START_MS, ..shard_readings(US, MARCH_START_MS + HOUR_MS, &[]) };
+    assert_eq!(scan_at(MARCH_START_MS + HOUR_MS, &[]), [Frame::Readings(window_end)]);
 }
 
 /// A usage writer on node 1 of 3, whose frames are always stored.
@@ -142,8 +158,9 @@ impl WriterFixture {
     }
 
     fn receive_reports(&mut self, nodes: &[u32], at_ms: u64) {
-        let report_from =
-            |&node| Frame::Counts(v1::NodeCounts { node, ..report(at_ms / SECOND, at_ms, &[row(1, 0, 1)]) });
+        let report_from = |&node| {
+            Frame::Counts(v1::NodeCounts { node, ..report(at_ms / SECOND_MS, at_ms, &[usage_row(1, 0, 1)]) })
+        };
         self.ledger.write(US, nodes.iter().map(report_from));
     }
 
@@ -164,19 +181,19 @@ impl WriterFixture {
 #[test]
 fn seals_window_after_all_reports_or_grace_period() {
     let mut fixture = WriterFixture::new(TestLedger::with_defaults());
-    fixture.receive_reports(&[1, 2, 3], MARCH);
-    fixture.run_until_idle(0, MARCH);
-    let window_end = MARCH + HOUR;
+    fixture.receive_reports(&[1, 2, 3], MARCH_START_MS);
+    fixture.run_until_idle(0, MARCH_START_MS);
+    let window_end = MARCH_START_MS + HOUR_MS;
     fixture.receive_reports(&[1, 2, 3], window_end);
-    assert_eq!(fixture.run_until_idle(HOUR, window_end), MARCH);
-    fixture.ledger.write(US, [readings(US, window_end, &[])]);
+    assert_eq!(fixture.run_until_idle(HOUR_MS, window_end), MARCH_START_MS);
+    fixture.ledger.write(US, [readings_frame(US, window_end, &[])]);
     assert_eq!(fixture.run_until_idle(0, window_end), window_end);
 
-    fixture.receive_reports(&[1, 2], window_end + HOUR);
-    fixture.ledger.write(US, [readings(US, window_end + HOUR, &[])]);
-    assert_eq!(fixture.run_until_idle(HOUR, window_end + HOUR), window_end);
-    assert_eq!(fixture.run_until_idle(4 * MINUTE, window_end + HOUR + 4 * MINUTE), window_end);
-    assert_eq!(fixture.run_until_idle(MINUTE, window_end + HOUR + 5 * MINUTE), window_end + HOUR);
+    fixture.receive_reports(&[1, 2], window_end + HOUR_MS);
+    fixture.ledger.write(US, [readings_frame(US, window_end + HOUR_MS, &[])]);
+    assert_eq!(fixture.run_until_idle(HOUR_MS, window_end + HOUR_MS), window_end);
+    assert_eq!(fixture.run_until_idle(4 * MINUTE_MS, window_end + HOUR_MS + 4 * MINUTE_MS), window_end);
+    assert_eq!(fixture.run_until_idle(MINUTE_MS, window_end + HOUR_MS + 5 * MINUTE_MS), window_end + HOUR_MS);
     assert!(
         fixture
             .ledger
@@ -188,48 +205,52 @@ fn seals_window_after_all_reports_or_grace_period() {
 
 #[test]
 fn wrong_local_clock_does_not_affect_sealing() {
-    for wrong_time in [APRIL, 0] {
+    for wrong_time in [APRIL_START_MS, 0] {
         let mut fixture = WriterFixture::new(TestLedger::with_defaults());
-        fixture.receive_reports(&[2, 3], MARCH);
+        fixture.receive_reports(&[2, 3], MARCH_START_MS);
         fixture.run_until_idle(0, wrong_time);
-        assert_eq!(fixture.run_until_idle(30 * MINUTE, wrong_time), MARCH);
-        assert_eq!(fixture.run_until_idle(40 * MINUTE, wrong_time), MARCH + HOUR);
+        assert_eq!(fixture.run_until_idle(30 * MINUTE_MS, wrong_time), MARCH_START_MS);
+        assert_eq!(fixture.run_until_idle(40 * MINUTE_MS, wrong_time), MARCH_START_MS + HOUR_MS);
     }
 }
 
 #[test]
 fn writer_waits_for_other_nodes_after_long_outage() {
     let mut fixture = WriterFixture::new(TestLedger::with_defaults());
-    fixture.receive_reports(&[1, 2, 3], MARCH);
-    let restart_time = MARCH + 7 * DAY;
+    fixture.receive_reports(&[1, 2, 3], MARCH_START_MS);
+    let restart_time = MARCH_START_MS + 7 * DAY_MS;
     fixture.receive_reports(&[1], restart_time);
     fixture.run_until_idle(0, restart_time);
-    fixture.receive_reports(&[2], restart_time + SECOND);
-    assert_eq!(fixture.run_until_idle(SECOND, restart_time + SECOND), MARCH);
+    fixture.receive_reports(&[2], restart_time + SECOND_MS);
+    assert_eq!(fixture.run_until_idle(SECOND_MS, restart_time + SECOND_MS), MARCH_START_MS);
     assert_eq!(
-        (fixture.ledger.daily_usage(US, Meter::Egress, MARCH)[7], fixture.ledger.adjustments()),
+        (fixture.ledger.daily_usage(US, Meter::Egress, MARCH_START_MS)[7], fixture.ledger.adjustments()),
         (2, vec![])
     );
-    assert_eq!(fixture.run_until_idle(5 * MINUTE, restart_time + 5 * MINUTE + SECOND), restart_time);
+    assert_eq!(fixture.run_until_idle(5 * MINUTE_MS, restart_time + 5 * MINUTE_MS + SECOND_MS), restart_time);
 }
 
 #[test]
 fn writes_facts_once_and_meters_streams_from_region_start() {
     let mut fixture = WriterFixture::new(TestLedger::default());
-    let streams = (1..=12_000).map(|id| (MARCH, stream(id, SHOP.0, &format!("stream-{id}"), false)));
-    let later_facts =
-        [(MARCH + MINUTE, region(US, "us")), (MARCH + 2 * MINUTE, tenant(SHOP.0, "shop", true))];
-    let all_facts = [(MARCH, Fact::Metering(METERING))].into_iter().chain(streams).chain(later_facts);
+    let streams =
+        (1..=12_000).map(|id| (MARCH_START_MS, stream_fact(id, SHOP.0, &format!("stream-{id}"), false)));
+    let later_facts = [
+        (MARCH_START_MS + MINUTE_MS, region_fact(US, "us")),
+        (MARCH_START_MS + 2 * MINUTE_MS, tenant_fact(SHOP.0, "shop", true)),
+    ];
+    let all_facts =
+        [(MARCH_START_MS, Fact::Metering(METERING))].into_iter().chain(streams).chain(later_facts);
     fixture.view.pending_facts =
         all_facts.zip(1..).map(|((at_ms, kind), number)| Arc::new(fact(number, at_ms, kind))).collect();
     fixture.view.last_fact_number = 12_003;
-    fixture.receive_reports(&[1, 2, 3], MARCH + 3 * MINUTE);
-    fixture.run_until_idle(0, MARCH + 3 * MINUTE);
-    assert_eq!(fixture.ledger.inner.facts().applied_through(), 12_003);
-    assert_eq!(fixture.ledger.month_total(US, Meter::Streams, MARCH), 12_000 * 60);
+    fixture.receive_reports(&[1, 2, 3], MARCH_START_MS + 3 * MINUTE_MS);
+    fixture.run_until_idle(0, MARCH_START_MS + 3 * MINUTE_MS);
+    assert_eq!(fixture.ledger.inner.facts().last_applied_number(), 12_003);
+    assert_eq!(fixture.ledger.month_total(US, Meter::Streams, MARCH_START_MS), 12_000 * 60);
 
     let written_end_offset = fixture.ledger.inner.next_offset(US);
     fixture.writer = UsageWriter::default();
-    fixture.run_until_idle(0, MARCH + 3 * MINUTE);
+    fixture.run_until_idle(0, MARCH_START_MS + 3 * MINUTE_MS);
     assert_eq!(fixture.ledger.inner.next_offset(US), written_end_offset);
 }

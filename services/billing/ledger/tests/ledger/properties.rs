@@ -17,9 +17,9 @@ fn any_number() -> impl Strategy<Value = u64> {
 
 fn any_time() -> impl Strategy<Value = u64> {
     prop_oneof![
-        12 => MARCH..MARCH + 3 * HOUR,
-        4 => MARCH..MARCH + 40 * DAY,
-        1 => select(vec![0, 1, MARCH - 500 * DAY, MARCH + 390 * DAY, MARCH + 9_000 * DAY, u64::MAX]),
+        12 => MARCH_START_MS..MARCH_START_MS + 3 * HOUR_MS,
+        4 => MARCH_START_MS..MARCH_START_MS + 40 * DAY_MS,
+        1 => select(vec![0, 1, MARCH_START_MS - 500 * DAY_MS, MARCH_START_MS + 390 * DAY_MS, MARCH_START_MS + 9_000 * DAY_MS, u64::MAX]),
     ]
 }
 
@@ -30,20 +30,20 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
             principal,
             doubtful_bytes: numbers[2],
             requests: numbers[2],
-            ..row(stream, numbers[0], numbers[1])
+            ..usage_row(stream, numbers[0], numbers[1])
         },
     );
     let counts =
         ([any_number(), any_number()], [any_time(), any_time(), any_time()], any::<bool>(), vec(row, 0..3))
-            .prop_map(|(numbers, at, last, rows)| {
+            .prop_map(|(numbers, at_ms, last, rows)| {
                 let principals = vec!["ann".to_owned()];
                 Frame::Counts(v1::NodeCounts {
                     boot: numbers[0],
-                    window_ms: at[0],
-                    through_ms: at[1],
+                    window_ms: at_ms[0],
+                    through_ms: at_ms[1],
                     last,
                     principals,
-                    ..report(numbers[1], at[2], &rows)
+                    ..report(numbers[1], at_ms[2], &rows)
                 })
             });
     let lane = (0..3_u64, 0..2_u32, any::<bool>(), vec(any_number(), 5)).prop_map(
@@ -52,24 +52,24 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
             predates,
             unfetched_from: numbers[3],
             unfetched_to: numbers[4],
-            ..lane(stream, numbers[0], numbers[1], numbers[2])
+            ..lane_reading(stream, numbers[0], numbers[1], numbers[2])
         },
     );
     let readings = (select(vec![US, EU]), any_number(), [any_time(), any_time()], vec(lane, 0..3)).prop_map(
-        |(origin, seq, at, lanes)| {
+        |(origin, seq, at_ms, lanes)| {
             Frame::Readings(v1::ShardReadings {
                 seq,
-                through_ms: at[0],
-                ..shard_readings(origin, at[1], &lanes)
+                through_ms: at_ms[0],
+                ..shard_readings(origin, at_ms[1], &lanes)
             })
         },
     );
     let lifecycle_frames = (0..3_u64, any_time(), any::<bool>())
-        .prop_map(|(stream, at, deleted)| lifecycle_frame(stream, at, deleted));
-    let seals = (any_time(), any_time()).prop_map(|(through, present)| seal(through, present));
-    let facts = (any_number(), any_time()).prop_map(|(number, at)| {
+        .prop_map(|(stream, at_ms, deleted)| lifecycle_frame(stream, at_ms, deleted));
+    let seals = (any_time(), any_time()).prop_map(|(through, present)| seal_frame(through, present));
+    let facts = (any_number(), any_time()).prop_map(|(number, at_ms)| {
         Frame::Facts(v1::BillingFacts {
-            facts: vec![fact(number, at, organisation(number, "acme", &[7, 7]))],
+            facts: vec![fact(number, at_ms, organisation_fact(number, "acme", &[7, 7]))],
         })
     });
     let frames = prop_oneof![3 => counts, 4 => readings, 2 => lifecycle_frames, 3 => seals, 1 => facts];
@@ -89,7 +89,7 @@ proptest! {
         prop_assert_eq!(&ledger.inner, &unwatched);
         ledger.check_invariants();
         let request = v1::GetUsageRequest { by: vec!["organisation".into(), "principal".into()], ..Default::default() };
-        prop_assert!(ledger.inner.usage(&request, month(MARCH), &|_, _| true).is_ok());
+        prop_assert!(ledger.inner.usage(&request, month_of(MARCH_START_MS), &|_, _| true).is_ok());
         let listed_alarms = ledger.differences().iter().filter(|difference| difference.alarm).count() as u64;
         prop_assert!(listed_alarms <= ledger.inner.alarm_counts(Timestamp(0)).values().sum());
     }
@@ -104,14 +104,14 @@ proptest! {
             }
             minute += minutes;
             stored[stream as usize] = bytes;
-            let at = MARCH + minute * MINUTE;
-            ledger.seal_and_write(US, at + late * MINUTE, [readings(US, at, &[lane(stream, 1, 1_000, bytes)])]);
+            let at_ms = MARCH_START_MS + minute * MINUTE_MS;
+            ledger.seal_and_write(US, at_ms + late * MINUTE_MS, [readings_frame(US, at_ms, &[lane_reading(stream, 1, 1_000, bytes)])]);
         }
         for past_minute in minute..31 * 1_440 {
             expected[(past_minute / 1_440) as usize] += 60 * u128::from(stored.iter().sum::<u64>());
         }
-        ledger.seal_and_write(US, APRIL, []);
-        prop_assert_eq!(ledger.daily_usage(US, Meter::Storage, MARCH), expected);
+        ledger.seal_and_write(US, APRIL_START_MS, []);
+        prop_assert_eq!(ledger.daily_usage(US, Meter::Storage, MARCH_START_MS), expected);
         ledger.check_invariants();
     }
 }

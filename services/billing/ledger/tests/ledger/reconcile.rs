@@ -21,12 +21,13 @@ fn run_busy_hours(
     let (mut ledger, mut inject, mut bytes, mut next_boot_and_number) =
         (TestLedger::with_defaults(), Some(inject), 0, (1, 1));
     for hour in 1..=20 {
-        let (at_ms, new_bytes) = (MARCH + hour * HOUR, if hour <= busy_hours { 100 } else { 0 });
+        let (at_ms, new_bytes) = (MARCH_START_MS + hour * HOUR_MS, if hour <= busy_hours { 100 } else { 0 });
         let mut node_counts = v1::NodeCounts {
             boot: next_boot_and_number.0,
-            ..report(next_boot_and_number.1, at_ms, &[row(1, new_bytes, 0)])
+            ..report(next_boot_and_number.1, at_ms, &[usage_row(1, new_bytes, 0)])
         };
-        let mut scan = shard_readings(US, at_ms, &[lane(1, hour.min(busy_hours), bytes + new_bytes, 0)]);
+        let mut scan =
+            shard_readings(US, at_ms, &[lane_reading(1, hour.min(busy_hours), bytes + new_bytes, 0)]);
         let extra_frame =
             inject.take_if(|_| hour == fault_hour).and_then(|inject| inject(&mut node_counts, &mut scan));
         (bytes, next_boot_and_number) = (scan.lanes[0].bytes, (node_counts.boot, node_counts.number + 1));
@@ -46,9 +47,9 @@ fn single_difference(ledger: &TestLedger, check: &str, expected_text: &str) -> v
 #[test]
 fn reconciliation_lists_gateway_and_region_totals() {
     let mut ledger = run_with_fault(|_, _| None);
-    ledger.write(EU, [readings(US, MARCH, &[lane(1, 3, 300, 0)])]);
+    ledger.write(EU, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 3, 300, 0)])]);
     assert_eq!(ledger.differences(), []);
-    let sums = ledger.inner.reconciliation(month(MARCH)).sums;
+    let sums = ledger.inner.reconciliation(month_of(MARCH_START_MS)).sums;
     let sums: Vec<_> =
         sums.iter().map(|sum| format!("{} {} {} {}", sum.check, sum.place, sum.left, sum.right)).collect();
     assert_eq!(
@@ -68,8 +69,11 @@ fn uncounted_bytes_raise_alarm_unless_doubtful() {
     };
     let difference = single_difference(&inject(0), "gateways", "contains 7 bytes");
     assert_eq!([&*difference.region, &*difference.tenant, &*difference.stream], ["us", "shop", "orders"]);
-    assert_eq!((difference.window_ms, inject(0).alarms()), (MARCH + 6 * HOUR, vec![("gateways".into(), 1)]));
-    assert!(inject(0).inner.alarm_counts(meridian_types::Timestamp(MARCH + DAY)).is_empty());
+    assert_eq!(
+        (difference.window_ms, inject(0).alarms()),
+        (MARCH_START_MS + 6 * HOUR_MS, vec![("gateways".into(), 1)])
+    );
+    assert!(inject(0).inner.alarm_counts(meridian_types::Timestamp(MARCH_START_MS + DAY_MS)).is_empty());
     assert_eq!(inject(7).differences(), []);
 }
 
@@ -82,7 +86,7 @@ fn missing_acknowledged_bytes_raise_alarm_unless_stream_deleted() {
         })
     };
     assert!(single_difference(&inject(None), "gateways", "acknowledged 9 bytes").alarm);
-    assert_eq!(inject(Some(lifecycle_frame(1, MARCH + 6 * HOUR, true))).differences(), []);
+    assert_eq!(inject(Some(lifecycle_frame(1, MARCH_START_MS + 6 * HOUR_MS, true))).differences(), []);
 }
 
 #[test]
@@ -103,7 +107,10 @@ fn killed_node_is_reported_without_alarm() {
         "{differences:?}"
     );
 
-    ledger.write(US, [Frame::Counts(v1::NodeCounts { last: true, ..report(6, MARCH + 5 * HOUR, &[]) })]);
+    ledger.write(
+        US,
+        [Frame::Counts(v1::NodeCounts { last: true, ..report(6, MARCH_START_MS + 5 * HOUR_MS, &[]) })],
+    );
     single_difference(&ledger, "gateways", "40 bytes");
 }
 
@@ -134,9 +141,9 @@ fn busy_stream_alarms_on_large_mismatch_but_not_explained_ones() {
 #[test]
 fn missing_report_raises_alarm_until_it_arrives() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.write(US, [1, 4].map(|number| counts(number, MARCH, &[])));
+    ledger.write(US, [1, 4].map(|number| report_frame(number, MARCH_START_MS, &[])));
     assert_eq!(ledger.differences(), []);
-    ledger.seal_and_write(US, MARCH + 20 * MINUTE, []);
+    ledger.seal_and_write(US, MARCH_START_MS + 20 * MINUTE_MS, []);
     assert!(
         single_difference(
             &ledger,
@@ -146,19 +153,19 @@ fn missing_report_raises_alarm_until_it_arrives() {
         )
         .alarm
     );
-    ledger.write(US, [3, 2].map(|number| counts(number, MARCH, &[])));
+    ledger.write(US, [3, 2].map(|number| report_frame(number, MARCH_START_MS, &[])));
     assert_eq!(ledger.differences(), []);
 }
 
 #[test]
 fn unreadable_frame_raises_alarm_with_offset() {
     let invalid_window_seal =
-        Frame::Seal(v1::WindowSeal { window_length_ms: 7 * SECOND, ..Default::default() });
+        Frame::Seal(v1::WindowSeal { window_length_ms: 7 * SECOND_MS, ..Default::default() });
     let without_origin = Frame::Readings(v1::ShardReadings::default());
     for value in [
         vec![0xff; 9],
         vec![],
-        encode_frame(counts(0, MARCH, &[])),
+        encode_frame(report_frame(0, MARCH_START_MS, &[])),
         encode_frame(invalid_window_seal),
         encode_frame(without_origin),
     ] {
@@ -173,8 +180,8 @@ fn unreadable_frame_raises_alarm_with_offset() {
 fn mirror_byte_mismatch_raises_alarm() {
     for (end, bytes) in [(5, 499), (5, 501), (4, 600), (6, 400)] {
         let mut ledger = TestLedger::with_defaults();
-        ledger.write(US, [readings(US, MARCH, &[lane(1, 5, 500, 0)])]);
-        ledger.write(EU, [readings(US, MARCH, &[lane(1, end, bytes, 0)])]);
+        ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 5, 500, 0)])]);
+        ledger.write(EU, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, end, bytes, 0)])]);
         let difference = single_difference(
             &ledger,
             "regions",
@@ -188,17 +195,17 @@ fn mirror_byte_mismatch_raises_alarm() {
 fn mirror_may_lead_only_until_origin_is_scanned() {
     let mut ledger = TestLedger::with_defaults();
     for end in 1..=20 {
-        let at_ms = MARCH + end * 10 * MINUTE;
-        ledger.seal_and_write(EU, at_ms, [readings(US, at_ms, &[lane(1, end, end, 0)])]);
+        let at_ms = MARCH_START_MS + end * 10 * MINUTE_MS;
+        ledger.seal_and_write(EU, at_ms, [readings_frame(US, at_ms, &[lane_reading(1, end, end, 0)])]);
     }
     assert_eq!(ledger.differences(), [], "us may be cut off");
-    let now = MARCH + 200 * MINUTE;
-    ledger.seal_and_write(US, now, [readings(US, now, &[lane(1, 2, 2, 0)])]);
+    let now = MARCH_START_MS + 200 * MINUTE_MS;
+    ledger.seal_and_write(US, now, [readings_frame(US, now, &[lane_reading(1, 2, 2, 0)])]);
     assert!(single_difference(&ledger, "regions", "billed as transfer, but not as ingress").alarm);
 
     let mut restored_ledger = ledger.clone();
     restored_ledger.seal_and_write(meridian_types::Origin { incarnation: 2.into(), ..US }, now, []);
     assert!(!single_difference(&restored_ledger, "regions", "origin region when it was restored").alarm);
-    ledger.write(US, [readings(US, now, &[lane(1, 20, 20, 0)])]);
+    ledger.write(US, [readings_frame(US, now, &[lane_reading(1, 20, 20, 0)])]);
     assert_eq!(ledger.differences(), []);
 }

@@ -17,8 +17,8 @@ use meridian_wire::{Message as _, v1};
 use crate::fixtures::*;
 
 /// The simulation starts shortly before the end of a month.
-pub const START_MS: u64 = APRIL - 20 * MINUTE;
-const METERING: v1::Metering = v1::Metering { since_ms: START_MS, window_ms: MINUTE };
+pub const START_MS: u64 = APRIL_START_MS - 20 * MINUTE_MS;
+const METERING: v1::Metering = v1::Metering { since_ms: START_MS, window_ms: MINUTE_MS };
 /// The seconds of traffic and faults. A quiet period follows, so that everything gets reported.
 const BUSY_SECS: u64 = 2_400;
 const QUIET_SECS: u64 = 900;
@@ -52,7 +52,7 @@ struct SimShardLeader {
     unsent_frames: VecDeque<v1::UsageFrame>,
 }
 
-/// A region's lanes of system/usage.
+/// A simulated region's part of the `system/usage` stream.
 #[derive(Default)]
 pub struct UsageLog {
     /// The stored frames, each with the second in which it was stored.
@@ -69,13 +69,13 @@ impl UsageLog {
 
     /// Stores, delays or drops a frame at random. Returns whether the publisher gets an acknowledgement.
     fn publish(&mut self, origin: Origin, second: u64, frame: &v1::UsageFrame, rng: &mut Rng) -> bool {
-        let outcome = rng.below(10);
-        match outcome {
+        let dice_roll = rng.below(10);
+        match dice_roll {
             0 => {}
             1 => self.delayed_frames.push((second + rng.below(200), frame.clone())),
             _ => self.store(origin, second, frame.clone()),
         }
-        outcome > 2
+        dice_roll > 2
     }
 
     /// Returns the frames as stream events.
@@ -120,12 +120,12 @@ impl SimCluster {
             facts: Vec::new(),
         };
         cluster.add_fact(Fact::Metering(METERING));
-        (1..=3).for_each(|id| cluster.add_fact(region(Origin::first(RegionId(id)), &format!("r{id}"))));
-        let restore_at = 600 + cluster.rng.below(1_200);
+        (1..=3).for_each(|id| cluster.add_fact(region_fact(Origin::first(RegionId(id)), &format!("r{id}"))));
+        let restore_second = 600 + cluster.rng.below(1_200);
         while cluster.current_second < BUSY_SECS + QUIET_SECS {
             for (id, created, deleted) in STREAMS {
                 if created == cluster.current_second || deleted == Some(cluster.current_second) {
-                    cluster.add_fact(stream(
+                    cluster.add_fact(stream_fact(
                         id,
                         tenant_of(id).0,
                         &format!("s{id}"),
@@ -133,7 +133,7 @@ impl SimCluster {
                     ));
                 }
             }
-            if with_kills && cluster.current_second == restore_at {
+            if with_kills && cluster.current_second == restore_second {
                 cluster.restore();
             }
             for sim_region in 0..3 {
@@ -156,7 +156,7 @@ impl SimCluster {
     fn add_fact(&mut self, kind: Fact) {
         self.facts.push(Arc::new(fact(
             self.facts.len() as u64 + 1,
-            START_MS + self.current_second * SECOND,
+            START_MS + self.current_second * SECOND_MS,
             kind,
         )));
     }
@@ -187,8 +187,9 @@ impl SimCluster {
             node.sent_frames.retain(|(_, frame)| !is_from_boot(frame));
         } else {
             node.unsent_frames.extend(
-                node.reporter
-                    .final_reports(Timestamp(START_MS + self.current_second * SECOND + node.clock_skew_ms)),
+                node.reporter.final_reports(Timestamp(
+                    START_MS + self.current_second * SECOND_MS + node.clock_skew_ms,
+                )),
             );
         }
         (node.boot, node.up_at_second) = (Boot(node.boot.0 + 1), self.current_second + downtime_secs);
@@ -244,15 +245,15 @@ impl SimCluster {
                     requests: 1,
                 });
             }
-            node.reporter.add(Timestamp(START_MS + second * SECOND + node.clock_skew_ms), counts);
+            node.reporter.add(Timestamp(START_MS + second * SECOND_MS + node.clock_skew_ms), counts);
         }
     }
 
     fn mirror(&mut self, target_index: usize) {
         let source_index = self.rng.below(3) as usize;
-        let is_cut_off =
+        let is_partitioned =
             (900..2_000).contains(&self.current_second) && (source_index == 2 || target_index == 2);
-        if source_index != target_index && !is_cut_off {
+        if source_index != target_index && !is_partitioned {
             let origin_lanes = self.regions[source_index]
                 .lanes
                 .iter()
@@ -278,8 +279,11 @@ impl SimRegion {
                 sent_frames: Vec::new(),
             }
         };
-        let preexisting_lane =
-            v1::LaneReading { tenant: tenant_of(1).0, predates: true, ..lane(1, 50, 1_000_000, 400_000) };
+        let preexisting_lane = v1::LaneReading {
+            tenant: tenant_of(1).0,
+            predates: true,
+            ..lane_reading(1, 50, 1_000_000, 400_000)
+        };
         Self {
             origin: Origin::first(RegionId(region)),
             lanes: (1..=3).map(|region| ((Origin::first(RegionId(region)), 1), preexisting_lane)).collect(),
@@ -298,7 +302,7 @@ impl SimRegion {
             return;
         }
         let (origin, log) = (self.origin, &mut self.log);
-        let now = |node_index: &SimNode| Timestamp(START_MS + second * SECOND + node_index.clock_skew_ms);
+        let now = |node_index: &SimNode| Timestamp(START_MS + second * SECOND_MS + node_index.clock_skew_ms);
         for (_, frame) in
             log.delayed_frames.extract_if(.., |(frame_second, _)| *frame_second <= second).collect::<Vec<_>>()
         {

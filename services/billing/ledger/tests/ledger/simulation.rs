@@ -20,7 +20,7 @@ fn build_ledger(cluster: &SimCluster) -> TestLedger {
 
 fn total_usage(ledger: &Ledger, region: RegionId, meter: Meter, tenants: &[u32], months: &[u64]) -> u64 {
     let rows = tenants.iter().flat_map(|tenant| {
-        months.iter().flat_map(|month_ms| ledger.daily_usage(TenantId(*tenant), month(*month_ms)))
+        months.iter().flat_map(|month_ms| ledger.daily_usage(TenantId(*tenant), month_of(*month_ms)))
     });
     let rows = rows.filter(|row| (row.region, row.meter) == (region, meter));
     rows.flat_map(|row| row.daily_quantities).sum::<Counted>().try_into().unwrap()
@@ -31,7 +31,7 @@ fn lane_growth(sim_region: &SimRegion, tenant: u32, is_local: bool) -> u64 {
     let lanes = sim_region.lanes.iter().filter(|((origin, _), lane)| {
         lane.tenant == tenant && (origin.region == sim_region.origin.region) == is_local
     });
-    let growth = lanes.map(|((origin, stream), lane)| {
+    let appended_bytes = lanes.map(|((origin, stream), lane)| {
         let first_reading = sim_region.log.frames.iter().find_map(|(_, _, frame)| match &frame.frame {
             Some(Frame::Readings(scan)) if scan.origin == Some((*origin).into()) => {
                 scan.lanes.iter().find(|reading| reading.stream == *stream)
@@ -40,7 +40,7 @@ fn lane_growth(sim_region: &SimRegion, tenant: u32, is_local: bool) -> u64 {
         });
         lane.bytes - if lane.predates { first_reading.unwrap().bytes } else { 0 }
     });
-    growth.sum()
+    appended_bytes.sum()
 }
 
 /// Returns the egress that killed boots counted but never reported to the log.
@@ -65,7 +65,7 @@ fn unreported_egress(cluster: &SimCluster, sim_region: &SimRegion) -> u64 {
 
 fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
     let ledger = build_ledger(cluster);
-    let (inner, months) = (&ledger.inner, [MARCH, APRIL]);
+    let (inner, months) = (&ledger.inner, [MARCH_START_MS, APRIL_START_MS]);
     for sim_region in &cluster.regions {
         let region = sim_region.origin.region;
         for tenant in [1, 2] {
@@ -85,9 +85,9 @@ fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
             assert_eq!(inner.stored_bytes(TenantId(tenant), region), stored_bytes, "seed {seed}");
             let tenant_streams = STREAMS.iter().filter(|(stream, ..)| tenant_of(*stream).0 == tenant);
             let stream_seconds: u64 =
-                tenant_streams.map(|(_, created, _)| (APRIL - START_MS) / SECOND - created).sum();
+                tenant_streams.map(|(_, created, _)| (APRIL_START_MS - START_MS) / SECOND_MS - created).sum();
             assert_eq!(
-                total_usage(inner, region, Meter::Streams, &[tenant], &[MARCH]),
+                total_usage(inner, region, Meter::Streams, &[tenant], &[MARCH_START_MS]),
                 stream_seconds,
                 "seed {seed}"
             );
@@ -99,13 +99,13 @@ fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
             sent_bytes - unreported_egress(cluster, sim_region),
             "seed {seed}"
         );
-        assert!(inner.watermark(region).0 >= APRIL + 30 * MINUTE, "seed {seed}");
+        assert!(inner.watermark(region).0 >= APRIL_START_MS + 30 * MINUTE_MS, "seed {seed}");
     }
     assert_eq!(
         ledger.alarms(),
         [],
         "seed {seed}: {:#?}",
-        months.map(|month_ms| inner.reconciliation(month(month_ms)).differences)
+        months.map(|month_ms| inner.reconciliation(month_of(month_ms)).differences)
     );
     ledger.check_invariants();
     ledger
@@ -115,8 +115,8 @@ fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
 fn restarts_failovers_and_partitions_lose_no_usage() {
     for seed in 0..10 {
         let ledger = check_totals(seed, &SimCluster::run(seed, false)).inner;
-        for month_ms in [MARCH, APRIL] {
-            assert_eq!(ledger.reconciliation(month(month_ms)).differences, [], "seed {seed}");
+        for month_ms in [MARCH_START_MS, APRIL_START_MS] {
+            assert_eq!(ledger.reconciliation(month_of(month_ms)).differences, [], "seed {seed}");
         }
     }
 }
@@ -130,16 +130,18 @@ fn kills_and_restore_lose_only_unreported_usage() {
         lost_egress_bytes +=
             cluster.regions.iter().map(|sim_region| unreported_egress(&cluster, sim_region)).sum::<u64>();
         reasons.extend(ledger.adjustments().into_iter().map(|(.., reason)| reason));
-        let differences =
-            [MARCH, APRIL].map(|month_ms| ledger.inner.reconciliation(month(month_ms)).differences).concat();
+        let differences = [MARCH_START_MS, APRIL_START_MS]
+            .map(|month_ms| ledger.inner.reconciliation(month_of(month_ms)).differences)
+            .concat();
         for (_, _, frame) in cluster.regions.iter().flat_map(|sim_region| &sim_region.log.frames) {
             let Some(Frame::Counts(report)) = &frame.frame else { continue };
-            let boot = format!("boot {} of node {} ", report.boot, report.node);
-            let is_reported = differences.iter().any(|difference| difference.message.starts_with(&boot));
+            let message_prefix = format!("boot {} of node {} ", report.boot, report.node);
+            let is_reported =
+                differences.iter().any(|difference| difference.message.starts_with(&message_prefix));
             assert_eq!(
                 is_reported,
                 cluster.killed_boots.contains(&(NodeId(report.node), Boot(report.boot))),
-                "seed {seed}: {boot}"
+                "seed {seed}: {message_prefix}"
             );
         }
     }

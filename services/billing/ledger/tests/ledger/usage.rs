@@ -21,7 +21,7 @@ fn visible_rows(
     meter: &str,
     is_visible: &dyn Fn(TenantId, Day) -> bool,
 ) -> Vec<String> {
-    let rows = ledger.inner.usage(request, month(MARCH), is_visible).unwrap().rows;
+    let rows = ledger.inner.usage(request, month_of(MARCH_START_MS), is_visible).unwrap().rows;
     rows.iter()
         .filter_map(|row| Some(format!("{}={}", row.keys.join("/"), row.counted.get(meter)?)))
         .collect()
@@ -34,10 +34,11 @@ fn usage_rows_for(ledger: &TestLedger, request: &v1::GetUsageRequest, meter: &st
 #[test]
 fn principal_shares_never_exceed_logged_ingress() {
     let mut ledger = TestLedger::with_defaults();
-    let principal_row = |principal, stream, bytes| v1::CountedRow { principal, ..row(stream, bytes, 0) };
+    let principal_row =
+        |principal, stream, bytes| v1::CountedRow { principal, ..usage_row(stream, bytes, 0) };
     let node_report = report(
         1,
-        MARCH,
+        MARCH_START_MS,
         &[
             principal_row(1, 1, 30),
             principal_row(2, 1, 50),
@@ -50,7 +51,10 @@ fn principal_shares_never_exceed_logged_ingress() {
         US,
         [Frame::Counts(v1::NodeCounts { principals: vec!["ann".into(), "bob".into()], ..node_report })],
     );
-    ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 100, 0), lane(2, 1, 100, 0)])]);
+    ledger.write(
+        US,
+        [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 1, 100, 0), lane_reading(2, 1, 100, 0)])],
+    );
     let expected = [
         "shop/clicks/=1",
         "shop/clicks/ann=33",
@@ -74,15 +78,15 @@ fn principal_shares_never_exceed_logged_ingress() {
 #[test]
 fn merges_deleted_and_recreated_tenant_by_name() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.write(US, [counts(1, MARCH, &[row(1, 0, 5)])]);
+    ledger.write(US, [report_frame(1, MARCH_START_MS, &[usage_row(1, 0, 5)])]);
     ledger.add_facts(
-        MARCH + DAY,
-        [tenant(7, "shop", true), tenant(8, "shop", false), stream(3, 8, "orders", false)],
+        MARCH_START_MS + DAY_MS,
+        [tenant_fact(7, "shop", true), tenant_fact(8, "shop", false), stream_fact(3, 8, "orders", false)],
     );
     ledger.seal_and_write(
         EU,
-        MARCH + DAY,
-        [counts(1, MARCH + DAY, &[v1::CountedRow { tenant: 8, ..row(3, 0, 6) }])],
+        MARCH_START_MS + DAY_MS,
+        [report_frame(1, MARCH_START_MS + DAY_MS, &[v1::CountedRow { tenant: 8, ..usage_row(3, 0, 6) }])],
     );
     assert_eq!(usage_rows_for(&ledger, &group_by("tenant stream"), "egress"), ["shop/orders=11"]);
     assert_eq!(
@@ -106,19 +110,28 @@ fn merges_deleted_and_recreated_tenant_by_name() {
 #[test]
 fn partial_access_hides_streams_and_other_adjustments() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.add_facts(MARCH, [organisation(1, "acme", &[7])]);
-    ledger.add_facts(MARCH + DAY, [organisation(1, "acme", &[]), organisation(2, "beta", &[7])]);
+    ledger.add_facts(MARCH_START_MS, [organisation_fact(1, "acme", &[7])]);
+    ledger.add_facts(
+        MARCH_START_MS + DAY_MS,
+        [organisation_fact(1, "acme", &[]), organisation_fact(2, "beta", &[7])],
+    );
     ledger.seal_and_write(
         US,
-        MARCH + DAY,
-        [counts(1, MARCH, &[row(1, 0, 5)]), counts(2, MARCH + DAY, &[row(2, 0, 6)])],
+        MARCH_START_MS + DAY_MS,
+        [
+            report_frame(1, MARCH_START_MS, &[usage_row(1, 0, 5)]),
+            report_frame(2, MARCH_START_MS + DAY_MS, &[usage_row(2, 0, 6)]),
+        ],
     );
     assert_eq!(usage_rows_for(&ledger, &group_by("organisation"), "egress"), ["acme=5", "beta=6"]);
     assert_eq!(usage_rows_for(&ledger, &group_by("stream"), "egress"), ["shop/clicks=6", "shop/orders=5"]);
     assert_eq!(usage_rows_for(&ledger, &group_by("organisation stream"), "egress"), ["acme/=5", "beta/=6"]);
     let after_first_day = |_, day: Day| day.index_in_month() > 0;
     assert_eq!(visible_rows(&ledger, &group_by("stream"), "egress", &after_first_day), ["=6"]);
-    assert_eq!(ledger.inner.usage(&group_by(""), month(MARCH), &after_first_day).unwrap().adjustments, []);
+    assert_eq!(
+        ledger.inner.usage(&group_by(""), month_of(MARCH_START_MS), &after_first_day).unwrap().adjustments,
+        []
+    );
     assert_eq!(
         usage_rows_for(
             &ledger,
@@ -132,11 +145,12 @@ fn partial_access_hides_streams_and_other_adjustments() {
 #[test]
 fn paging_returns_each_row_once() {
     let mut ledger = TestLedger::with_defaults();
-    let usage_rows: Vec<_> = (0..25).map(|stream| row(stream, 0, 1)).collect();
-    ledger.write(US, [counts(1, MARCH, &usage_rows)]);
-    ledger.write(EU, [counts(1, MARCH, &usage_rows)]);
-    let query =
-        |request: &v1::GetUsageRequest| ledger.inner.usage(request, month(MARCH), &|_, _| true).unwrap();
+    let usage_rows: Vec<_> = (0..25).map(|stream| usage_row(stream, 0, 1)).collect();
+    ledger.write(US, [report_frame(1, MARCH_START_MS, &usage_rows)]);
+    ledger.write(EU, [report_frame(1, MARCH_START_MS, &usage_rows)]);
+    let query = |request: &v1::GetUsageRequest| {
+        ledger.inner.usage(request, month_of(MARCH_START_MS), &|_, _| true).unwrap()
+    };
     let mut request = v1::GetUsageRequest { page_size: 5, ..group_by("stream region") };
     let mut paged_rows = Vec::new();
     for page in 1..=10 {
@@ -160,8 +174,10 @@ fn rejects_invalid_queries() {
         bad_token_request,
         daily_stream_request,
     ] {
-        let error =
-            TestLedger::with_defaults().inner.usage(&request, month(MARCH), &|_, _| true).unwrap_err();
+        let error = TestLedger::with_defaults()
+            .inner
+            .usage(&request, month_of(MARCH_START_MS), &|_, _| true)
+            .unwrap_err();
         assert_eq!(error.reason, Reason::InvalidArgument, "{request:?}");
     }
 }

@@ -36,15 +36,18 @@ impl Billing {
     ) -> Result<v1::ListBudgetsResponse, ApiError> {
         let start_key = match request.page_token.as_str() {
             "" => ("", ""),
-            token => token.split_once('/').ok_or_else(invalid_page_token)?,
+            page_token_of => page_token_of.split_once('/').ok_or_else(invalid_page_token)?,
         };
         let view = billing_view(self)?;
         let rows =
             view.visible_organisations(start_key.0, &request.organisation).flat_map(|row| row.budgets());
         let rows = rows.skip_while(|budget| (budget.organisation.as_str(), budget.name.as_str()) < start_key);
-        let token = |budget: &v1::Budget| format!("{}/{}", budget.organisation, budget.name);
-        let (rows, next_page_token) =
-            paginate(rows.map(|budget| v1::Budget::clone(budget)), (request.page_size, MAX_PAGE_SIZE), token);
+        let page_token_of = |budget: &v1::Budget| format!("{}/{}", budget.organisation, budget.name);
+        let (rows, next_page_token) = paginate(
+            rows.map(|budget| v1::Budget::clone(budget)),
+            (request.page_size, MAX_PAGE_SIZE),
+            page_token_of,
+        );
         let budgets = if request.without_spend {
             let month = self.current_month();
             let status_without_spend = |budget| v1::BudgetStanding {
@@ -63,7 +66,7 @@ impl Billing {
         Ok(v1::ListBudgetsResponse { budgets, next_page_token })
     }
 
-    /// Computes the current spend of each budget. Each budget is paired with its organisation's id.
+    /// Computes the current spend of each budget. `budgets` holds pairs of an organisation id and a budget.
     pub(super) async fn budget_statuses(
         &self,
         budgets: Vec<(u64, v1::Budget)>,

@@ -17,8 +17,8 @@ use meridian_transport::metrics::{BudgetLabel, CheckLabel};
 const WRITER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The gauges are refreshed once per metering window, and at least this often.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// The gauges are refreshed no sooner than this multiple of the last refresh's duration. `MAX_REFRESH_BACKOFF` caps the
-/// delay, because that duration may have been mostly waiting.
+/// The delay between gauge refreshes is at least this multiple of the last refresh's duration. `MAX_REFRESH_BACKOFF`
+/// caps the delay, because a slow refresh may have been mostly idle.
 const REFRESH_BACKOFF_FACTOR: u32 = 20;
 const MAX_REFRESH_BACKOFF: Duration = Duration::from_secs(600);
 /// Maximum number of budgets that get their own metric series.
@@ -108,11 +108,11 @@ async fn compute_billing_gauges(billing: &Billing) -> Result<BillingGauges, ApiE
     let mut unpriced_count = 0;
     for chunk in priced_ids.chunks(ORGS_PER_LOCK) {
         let chunk = chunk.to_vec();
-        let count = billing.meter().with_fresh_ledger(move |ledger| {
+        let unpriced_in_chunk = billing.meter().with_fresh_ledger(move |ledger| {
             let drafts = chunk.iter().map(|id| meridian_invoice::draft(ledger, *id, Month::of(now)));
             drafts.filter_map(Result::err).filter(|error| error.reason == Reason::BadRateCard).count()
         });
-        unpriced_count += count.await? as u64;
+        unpriced_count += unpriced_in_chunk.await? as u64;
     }
     Ok(BillingGauges {
         budget_ratios: top_budgets(billing.budget_statuses(budgets).await?),

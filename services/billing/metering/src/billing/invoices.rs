@@ -32,7 +32,7 @@ fn list_invoice_page(
     request: &v1::ListInvoicesRequest,
     view: &BillingView,
 ) -> Result<v1::ListInvoicesResponse, ApiError> {
-    let token = &request.page_token;
+    let page_token = &request.page_token;
     let rows = ledger
         .facts()
         .invoices()
@@ -40,12 +40,12 @@ fn list_invoice_page(
         .rev()
         .map(AsRef::as_ref)
         .filter(|invoice| matches_list_request(invoice, request, view));
-    let rows = rows.skip_while(|invoice| !token.is_empty() && invoice.number != *token);
+    let rows = rows.skip_while(|invoice| !page_token.is_empty() && invoice.number != *page_token);
     let (invoices, next_page_token) =
         paginate(rows.map(meridian_invoice::summary), (request.page_size, MAX_PAGE_SIZE), |invoice| {
             invoice.number.clone()
         });
-    if invoices.is_empty() && !token.is_empty() {
+    if invoices.is_empty() && !page_token.is_empty() {
         return Err(invalid_page_token());
     }
     Ok(v1::ListInvoicesResponse { invoices, next_page_token })
@@ -108,9 +108,9 @@ impl Billing {
                 request.format
             ))
         })?;
-        let wants_final = request.final_draft;
+        let wants_final_draft = request.final_draft;
         let lookup = self.with_invoice(request.invoice, move |ledger, mut invoice| {
-            if wants_final && invoice.number.is_empty() {
+            if wants_final_draft && invoice.number.is_empty() {
                 let month = parse_month(&invoice.month)?;
                 invoice = meridian_invoice::final_draft(ledger, invoice.organisation_id, month)?;
             }

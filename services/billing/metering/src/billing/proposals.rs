@@ -46,7 +46,7 @@ impl Billing {
         }
     }
 
-    /// Answers BackupService.RestoreInvoiceNumbers.
+    /// Handles the `BackupService.RestoreInvoiceNumbers` RPC, which continues invoice numbering from a backup.
     pub async fn restore_invoice_numbers(
         &self,
         request: v1::RestoreInvoiceNumbersRequest,

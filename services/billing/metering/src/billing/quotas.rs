@@ -19,7 +19,7 @@ fn holder_name(quota: &v1::Quota) -> &str {
     if quota.tenant.is_empty() { &quota.principal } else { &quota.tenant }
 }
 
-/// Returns the quotas that the caller can see, in list order, optionally for one holder only.
+/// Returns the quotas that the caller can see, in list order. `holder_filter` selects a single tenant or principal.
 fn visible_quotas<'a>(view: &'a BillingView, holder_filter: Option<&QuotaHolder>) -> Vec<&'a v1::Quota> {
     let (state, billing) = (&view.catalog, view.catalog.billing());
     let tenant_quota = |id| billing.tenant_quota(id).filter(|_| view.can_view_or_owns_tenant(id));
@@ -57,9 +57,9 @@ impl Billing {
         let view = billing_view(self)?;
         let rows = visible_quotas(&view, holder_filter.as_ref()).into_iter();
         let rows = rows.skip_while(|quota| sort_key(holder_name(quota)) < sort_key(&page_token));
-        let token = |row: &v1::QuotaStanding| row.quota.as_ref().map_or("", holder_name).to_owned();
+        let page_token_of = |row: &v1::QuotaStanding| row.quota.as_ref().map_or("", holder_name).to_owned();
         let (quotas, next_page_token) =
-            paginate(rows.map(|quota| quota_status(self, quota)), (page_size, MAX_PAGE_SIZE), token);
+            paginate(rows.map(|quota| quota_status(self, quota)), (page_size, MAX_PAGE_SIZE), page_token_of);
         Ok(v1::ListQuotasResponse { quotas, next_page_token, region: self.local_node().region.to_string() })
     }
 

@@ -29,14 +29,14 @@ pub(super) fn parse_month(text: &str) -> Result<Month, ApiError> {
 pub(super) fn paginate<T: Message>(
     rows: impl Iterator<Item = T>,
     (requested_size, max_size): (u32, u32),
-    token_of: impl Fn(&T) -> String,
+    page_token_of: impl Fn(&T) -> String,
 ) -> (Vec<T>, String) {
     let mut page_budget =
         PageBudget::new(if requested_size == 0 { max_size } else { requested_size.min(max_size) } as usize);
     let mut page = Vec::new();
     for row in rows {
         if !page_budget.try_reserve(&row) {
-            return (page, token_of(&row));
+            return (page, page_token_of(&row));
         }
         page.push(row);
     }

@@ -1,7 +1,7 @@
-//! RPCs that issue invoices and credit notes. They are computed here from the ledger, and numbered by the catalog.
+//! RPCs that issue invoices and credit notes, which are computed here from the ledger and numbered by the catalog.
 //!
-//! The version of the billing terms is read before the ledger, which then has all facts up to that version. If the
-//! catalog still has that version, no input of the computation has changed.
+//! The version of the billing terms is read before the ledger, so the ledger includes all billing changes up to that
+//! version. If the catalog still has that version at commit, no input of the computation has changed.
 
 use std::sync::Arc;
 
@@ -47,8 +47,8 @@ struct SealBatch {
     next_organisation: Option<String>,
 }
 
-/// Rejects a month that only this node's clock says has started, because months are sealed in order and a mistake
-/// cannot be undone.
+/// Rejects `month` unless the recorded usage, not just this node's clock, shows that it has started. Months are
+/// invoiced in order, and a mistake cannot be undone.
 fn check_month_started(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(), ApiError> {
     let metering_start = state.billing().metering().map(|metering| Timestamp(metering.since_ms));
     let mut watermarks = state.regions().map(|region| ledger.watermark(region.id)).chain(metering_start);
@@ -124,8 +124,8 @@ impl SealRequest {
             }
             match batch.add_invoice(ledger, row, self, &month_end_check, now) {
                 Ok(invoice_bytes) => batch_bytes += invoice_bytes,
-                // Do not report an organisation that has no rate card. It was tried only because it may have had one
-                // in that month.
+                // Silently skip an organisation that has no rate card now. It was included only in case it had a card
+                // during the invoiced month.
                 Err(error)
                     if error.reason == Reason::BadRateCard && row.organisation.rate_card.is_empty() => {}
                 Err(error) => batch.skip_reasons.push(format!("{name}: {}", error.message)),
@@ -229,7 +229,8 @@ impl Billing {
                 seal_request.build_batch(&state, ledger, &first_organisation, now)
             })
             .await??;
-        // Any invoice's cut will do, because all of them come from one ledger read.
+        // Use the first invoice's usage stream position (`cut`), which is the same for the whole batch because the
+        // ledger was read once.
         let Some(first_invoice) = batch.invoices.first() else { return Ok(batch) };
         self.meter().wait_for_cut_mirrored(first_invoice.cut.as_ref()).await?;
         let summaries = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };

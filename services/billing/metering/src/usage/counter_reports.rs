@@ -92,7 +92,8 @@ impl UsageMeter {
         self.collect_counters(reporter).await;
         pending_reports.add(encode_frames(reporter.lock().await.final_reports(self.clock().now())));
         let local_origin = self.host().local_origin();
-        // After a restore, leave the reports for the next start, which writes them as the new incarnation.
+        // If the region has been restored meanwhile, keep the reports until this node restarts and writes them under
+        // the region's new incarnation.
         if self
             .catalog()
             .state()
@@ -122,7 +123,7 @@ impl UsageMeter {
     async fn send_reports(&self, context: &MeteringContext, pending_reports: &mut PendingReports) {
         while pending_reports.unsent_count() > 0 {
             let batch = pending_reports.next_batch();
-            let position = self.write_report(context, &batch, pending_reports.unsent_count()).await;
+            let position = self.write_usage_with_retry(context, &batch, pending_reports.unsent_count()).await;
             pending_reports.mark_sent(batch.len(), position);
         }
     }

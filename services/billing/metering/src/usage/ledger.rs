@@ -103,7 +103,7 @@ impl UsageMeter {
             };
             let ledger = usage_state.ledger.read().await;
             let (last_fact_number, sealed_through) =
-                (ledger.facts().applied_through(), ledger.watermark(self.host().local_origin().region));
+                (ledger.facts().last_applied_number(), ledger.watermark(self.host().local_origin().region));
             drop(ledger);
             usage_state.last_sync.send_replace(LedgerSync {
                 request_count: request_id,
@@ -118,7 +118,9 @@ impl UsageMeter {
     /// Rebuilds the ledger after late frames from a past incarnation. The new ledger is built separately, so that
     /// callers never see a partial one.
     async fn rebuild_ledger(&self, context: &MeteringContext) -> BTreeMap<RegionId, ApiError> {
-        tracing::info!("received late usage frames that predate a region's restore; recomputing the usage totals");
+        tracing::info!(
+            "received late usage frames that predate a region's restore; recomputing the usage totals"
+        );
         let rebuilt_ledger = Arc::default();
         let Some(errors) = self.read_regions(context, &rebuilt_ledger).await else {
             return [(self.host().local_origin().region, out_of_order_error())].into();
@@ -129,8 +131,8 @@ impl UsageMeter {
             // Drop the old ledger on a blocking thread, because freeing it is slow.
             tokio::task::spawn_blocking(move || drop(guard));
         }
-        // If the rebuild failed, report its error for every region, because the old ledger stays stale until the next
-        // pass rebuilds it.
+        // If the rebuild failed, report its error for every region, because the whole ledger is stale until a later
+        // rebuild succeeds.
         let first_error = errors.values().next().cloned();
         let regions: Vec<RegionId> = self.catalog().state().regions().map(|region| region.id).collect();
         regions.into_iter().filter_map(|region| Some((region, first_error.clone()?))).collect()

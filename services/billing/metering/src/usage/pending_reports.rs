@@ -1,7 +1,7 @@
-//! Retains a node's counter reports until a second region has them. Performs no I/O.
+//! Retains a node's gateway usage reports until a second region has them. Performs no I/O.
 //!
-//! Unlike readings, these reports cannot be recreated, so they are resent if the region may have lost them. Readings
-//! taken at shutdown are retained too, because the day they belong to cannot be recovered.
+//! Unlike shard scan readings, these reports cannot be recreated, so they are resent if the region may have lost them.
+//! Readings taken at shutdown are retained too, because a later scan would date their usage wrongly.
 
 use std::collections::VecDeque;
 
@@ -83,8 +83,8 @@ impl PendingReports {
         }
     }
 
-    /// Drops the oldest written reports that a second region has, or that exceed `MAX_UNMIRRORED_BYTES`. Returns how
-    /// many were dropped.
+    /// Drops the oldest written reports once a second region has them, or while the total exceeds
+    /// `MAX_UNMIRRORED_BYTES`. Returns how many were dropped.
     pub fn prune(&mut self, is_mirrored: impl Fn(FramePosition) -> bool) -> usize {
         let count_before = self.unmirrored.len();
         while let Some((position, report)) = self.unmirrored.front()

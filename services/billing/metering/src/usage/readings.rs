@@ -25,7 +25,7 @@ struct LedShard {
     applied_seq: Seq,
     reader: Reader,
     /// The number of the newest billing fact at the last scan. `None` if there was no scan or it failed.
-    last_scan_fact: Option<u64>,
+    last_scan_fact_number: Option<u64>,
     /// The lanes whose last reading had retained bytes.
     non_empty_lanes: BTreeSet<Lane>,
 }
@@ -41,10 +41,12 @@ impl LedShard {
         index: &IndexReader,
         catalog: &Catalog,
     ) -> Option<BTreeSet<Lane>> {
-        // Take the changes first, so that a lane that changes during a full scan is reported again.
+        // Take the set of changed lanes before scanning, so that a lane that changes during a full scan is reported
+        // again.
         let mut changed_lanes = index.lane_changes().take_changed(shard)?;
-        if self.last_scan_fact? != catalog.billing().last_fact_number() {
-            // A deleted stream's rows do not change until its events are dropped, so add its lanes explicitly.
+        if self.last_scan_fact_number? != catalog.billing().last_fact_number() {
+            // Add the lanes of deleted streams explicitly, because their index entries do not change until their
+            // events are dropped.
             changed_lanes.extend(self.non_empty_lanes.iter().filter(|lane| catalog.is_deleted(lane.stream)));
         }
         Some(changed_lanes)
@@ -59,8 +61,11 @@ impl LedShard {
     ) -> Vec<v1::UsageFrame> {
         let mut readings = Vec::with_capacity(lanes.len());
         for (lane, row) in &lanes {
-            let retained_bytes =
-                if catalog.is_deleted(lane.stream) { 0 } else { row.bytes.saturating_sub(row.dropped_bytes) };
+            let retained_bytes = if catalog.is_deleted(lane.stream) {
+                0
+            } else {
+                row.total_bytes.saturating_sub(row.dropped_bytes)
+            };
             match retained_bytes {
                 0 => self.non_empty_lanes.remove(lane),
                 _ => self.non_empty_lanes.insert(*lane),
@@ -71,14 +76,14 @@ impl LedShard {
                 stream: lane.stream.0,
                 partition: lane.partition.0,
                 end: row.end.0,
-                bytes: row.bytes,
+                bytes: row.total_bytes,
                 kept_bytes: retained_bytes,
                 predates: catalog.billing().predates_metering(lane.stream, lane.origin),
-                unfetched_from: unfetched_range.start.min(row.bytes),
-                unfetched_to: unfetched_range.end.min(row.bytes),
+                unfetched_from: unfetched_range.start.min(row.total_bytes),
+                unfetched_to: unfetched_range.end.min(row.total_bytes),
             });
         }
-        self.last_scan_fact = Some(catalog.billing().last_fact_number());
+        self.last_scan_fact_number = Some(catalog.billing().last_fact_number());
         self.reader.scan(now, self.applied_seq, readings)
     }
 }
@@ -99,7 +104,7 @@ fn scan_shards(
             Some(Ok(rows)) => _ = lanes.insert(id, rows),
             Some(Err(_)) | None => _ = full_scan_shards.insert(id),
         }
-        shard.last_scan_fact = None;
+        shard.last_scan_fact_number = None;
     }
     if !full_scan_shards.is_empty() {
         // Read all lanes once for all the shards, because the index orders its rows by stream and not by shard.
@@ -120,8 +125,8 @@ fn scan_shards(
 }
 
 fn read_rows(index: &IndexReader, lanes: BTreeSet<Lane>) -> Result<LaneRows, ReadError> {
-    let row = |lane| Ok(index.lane(lane)?.map(|row| (lane, row)));
-    lanes.into_iter().map(row).filter_map(Result::transpose).collect()
+    let read_lane_row = |lane| Ok(index.lane(lane)?.map(|read_lane_row| (lane, read_lane_row)));
+    lanes.into_iter().map(read_lane_row).filter_map(Result::transpose).collect()
 }
 
 impl UsageMeter {
@@ -134,8 +139,8 @@ impl UsageMeter {
     ) -> VecDeque<Bytes> {
         let (mut led_shards, mut unsent_frames) = (LedShards::new(), VecDeque::new());
         let shutdown = &self.ledger_state().final_report_due;
-        // Usage is attributed to the first reading that reports it, so send the readings saved at the last shutdown
-        // first.
+        // Wait until the shard readings saved at the last shutdown are sent, because usage is dated by the first
+        // reading that reports it.
         shutdown.run_until_cancelled(saved_reports_sent.cancelled()).await;
         loop {
             let (now, is_final) = (self.clock().now(), shutdown.is_cancelled());
@@ -159,7 +164,7 @@ impl UsageMeter {
             let send_and_wait = async {
                 while !unsent_frames.is_empty() {
                     let batch = first_batch(&unsent_frames);
-                    self.write_report(context, &batch, unsent_frames.len()).await;
+                    self.write_usage_with_retry(context, &batch, unsent_frames.len()).await;
                     unsent_frames.drain(..batch.len());
                 }
                 tokio::time::sleep(context.until_next_poll(self.clock().now())).await;
@@ -179,7 +184,7 @@ impl UsageMeter {
                     epoch,
                     applied_seq: Seq::ZERO,
                     reader: Reader::new(self.local_node().node, id, &context.metering),
-                    last_scan_fact: None,
+                    last_scan_fact_number: None,
                     non_empty_lanes: BTreeSet::new(),
                 });
             led_shards.insert(id, LedShard { applied_seq: progress.applied, ..shard });

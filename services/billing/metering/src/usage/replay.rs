@@ -26,7 +26,8 @@ pub(super) struct LaneChunk {
 }
 
 impl LaneChunk {
-    /// Passes each value to `apply` until it returns `false`. Returns whether all values were accepted. May be slow.
+    /// Passes each event value in the chunk to `apply`, stopping if `apply` returns `false`. Returns whether all values
+    /// were accepted. May be slow.
     ///
     /// # Errors
     /// DAMAGED if a batch cannot be decoded.
@@ -84,10 +85,11 @@ impl UsageMeter {
         }))
     }
 
-    /// Rebuilds the ledger from the first frame up to `cut`. `observe` is called with each entry that a frame adds.
+    /// Rebuilds the ledger from the start of the usage stream up to `cut`, which has one end offset per lane. `observe`
+    /// is called with each ledger event.
     ///
     /// # Errors
-    /// NOT_READY if this region does not have the whole cut yet. Also NOT_METERED, SHARD_UNREACHABLE and DAMAGED.
+    /// NOT_READY if this region does not have all those frames yet. Also NOT_METERED, SHARD_UNREACHABLE and DAMAGED.
     pub(crate) async fn replay_ledger<W: Send + 'static>(
         &self,
         cut: v1::UsageCut,
@@ -96,17 +98,17 @@ impl UsageMeter {
     ) -> Result<(Ledger, W), ApiError> {
         self.check_readable()?;
         let context = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered_error)?;
-        let mut cut_ends = Vec::new();
+        let mut lane_end_offsets = Vec::new();
         for lane in &cut.lanes {
-            cut_ends.push((meridian_wire::parse_origin(lane.origin.as_ref())?, Offset(lane.end)));
+            lane_end_offsets.push((meridian_wire::parse_origin(lane.origin.as_ref())?, Offset(lane.end)));
         }
         // Sort by origin, because a region's incarnations must be applied in order.
-        cut_ends.sort_unstable();
+        lane_end_offsets.sort_unstable();
         // Keep the lock guard with the ledger, so that the blocking thread still holds the lock if the caller is
         // cancelled.
-        let lock = self.ledger_state().rebuild_lock.clone().lock_owned().await;
-        let mut replay_state = (Ledger::default(), observer, lock);
-        for (origin, end) in cut_ends {
+        let rebuild_guard = self.ledger_state().rebuild_lock.clone().lock_owned().await;
+        let mut replay_state = (Ledger::default(), observer, rebuild_guard);
+        for (origin, end) in lane_end_offsets {
             let mut next_offset = Offset::ZERO;
             while let Some(chunk) = self.read_usage_chunk(context.lane(origin), next_offset, end).await? {
                 next_offset = chunk.next_offset;
@@ -142,5 +144,8 @@ impl UsageMeter {
 
 /// Builds the error for a frame that a freshly built ledger rejects.
 pub(super) fn out_of_order_error() -> ApiError {
-    ApiError::new(Reason::Internal, "internal error: valid usage frames were rejected as out of order; please report this as a bug")
+    ApiError::new(
+        Reason::Internal,
+        "internal error: valid usage frames were rejected as out of order; please report this as a bug",
+    )
 }

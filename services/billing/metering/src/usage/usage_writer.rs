@@ -1,5 +1,6 @@
-//! The usage writer of a region, which runs on the leader of its usage shard. It writes the catalog's billing facts,
-//! stream lifetimes and window seals, and removes facts from the catalog once a second region has them.
+//! The usage writer of a region, which runs on the leader of the region's usage shard. It writes the catalog's billing
+//! change records ("facts"), stream creations and deletions, and the seal frames that finalise usage windows. It
+//! removes each fact from the catalog once a second region has that fact.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -55,8 +56,8 @@ impl UsageMeter {
         }
     }
 
-    /// Writes frames until leadership ends. After an error it is unknown what was written, so the next writer starts
-    /// from the lane's contents.
+    /// Writes usage frames until this node loses leadership. After an error it is unknown what was written, so the next
+    /// writer resumes from what the usage lane contains.
     async fn write_while_leading(
         &self,
         context: &MeteringContext,
@@ -113,9 +114,9 @@ impl UsageMeter {
         }
     }
 
-    /// Removes billing facts from the catalog once two regions have them. It suffices to wait until a second region has
-    /// this region's whole usage lane, because any fact in the ledger is either in that lane or came from another
-    /// region.
+    /// Removes billing change records from the catalog once two regions have them. It suffices to wait until a second
+    /// region has this region's whole usage lane, because every applied record is either in that lane or came from
+    /// another region.
     async fn prune_published_facts(&self, context: &MeteringContext) {
         let mut awaiting_mirror: Option<(u64, FramePosition)> = None;
         loop {

@@ -48,7 +48,8 @@ impl MeteringContext {
         Lane { stream: self.usage_stream.id, partition: Partition(0), origin }
     }
 
-    /// Returns the time until the next poll. A poll always falls on the end of each window.
+    /// Returns the time until the next check for due usage frames. One check always falls on the end of each usage
+    /// window.
     pub fn until_next_poll(&self, now: Timestamp) -> Duration {
         let interval_ms = (self.metering.window_ms / POLLS_PER_WINDOW).clamp(1, MAX_POLL_INTERVAL_MS);
         let window_ms = self.metering.window_ms.max(1);
@@ -68,11 +69,11 @@ pub(super) fn encode_frames(frames: impl IntoIterator<Item = v1::UsageFrame>) ->
 
 /// Returns the leading frames that fit in one batch.
 pub(super) fn first_batch<'a>(frames: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
-    let mut bytes = 0;
+    let mut batch_bytes = 0;
     let fits_in_batch = |frame: &&Bytes| {
-        let is_first = bytes == 0;
-        bytes += frame.len();
-        is_first || bytes <= MAX_USAGE_BATCH_BYTES
+        let is_first = batch_bytes == 0;
+        batch_bytes += frame.len();
+        is_first || batch_bytes <= MAX_USAGE_BATCH_BYTES
     };
     frames.into_iter().take_while(fits_in_batch).cloned().collect()
 }
@@ -110,11 +111,11 @@ impl UsageMeter {
         batch: &[Bytes],
     ) -> Result<FramePosition, ApiError> {
         let timestamp = self.clock().now();
-        let event = |frame: &Bytes| Event { value: Some(frame.clone()), timestamp, ..Event::default() };
+        let to_event = |frame: &Bytes| Event { value: Some(frame.clone()), timestamp, ..Event::default() };
         publish_system_events(
             self.gateway(),
             &context.usage_stream,
-            batch.iter().map(event).collect(),
+            batch.iter().map(to_event).collect(),
             USAGE_WRITE_TIMEOUT,
         )
         .await
@@ -122,7 +123,7 @@ impl UsageMeter {
 
     /// Like `write_usage`, but retries until it succeeds. While it retries, the waiting-reports gauge includes
     /// `pending_frames`.
-    pub(super) async fn write_report(
+    pub(super) async fn write_usage_with_retry(
         &self,
         context: &MeteringContext,
         batch: &[Bytes],
@@ -151,8 +152,8 @@ impl UsageMeter {
         self.catalog().state().nodes().all(|node| node.region == local_region)
     }
 
-    /// Waits until a second region has this region's usage lane up to `cut`. The cut's other lanes need no wait,
-    /// because they came from other regions or predate a restore.
+    /// Waits until a second region has mirrored this region's usage lane up to its end offset in `cut`. The other lanes
+    /// in `cut` need no wait, because they came from other regions or predate a restore.
     ///
     /// # Errors
     /// NOT_READY if no other region has the lane within `MIRROR_TIMEOUT`. Also NOT_METERED and SHARD_UNREACHABLE.
@@ -189,13 +190,13 @@ mod tests {
 
     #[test]
     fn batch_respects_size_limit_but_is_never_empty() {
-        let batch_len = |sizes: &[usize]| {
+        let first_batch_len = |sizes: &[usize]| {
             let frames: Vec<Bytes> = sizes.iter().map(|size| vec![0; *size].into()).collect();
             first_batch(&frames).len()
         };
-        assert_eq!(batch_len(&[]), 0);
-        assert_eq!(batch_len(&[1, 2, 3]), 3);
-        assert_eq!(batch_len(&[MAX_USAGE_BATCH_BYTES - 1, 1, 1]), 2);
-        assert_eq!(batch_len(&[MAX_USAGE_BATCH_BYTES + 1, 1]), 1);
+        assert_eq!(first_batch_len(&[]), 0);
+        assert_eq!(first_batch_len(&[1, 2, 3]), 3);
+        assert_eq!(first_batch_len(&[MAX_USAGE_BATCH_BYTES - 1, 1, 1]), 2);
+        assert_eq!(first_batch_len(&[MAX_USAGE_BATCH_BYTES + 1, 1]), 1);
     }
 }

@@ -2,7 +2,7 @@
 
 use meridian_rating::Card;
 
-use crate::support::{card_with_price, manual_cards, parse_card};
+use crate::support::{card_with_price, documented_cards, parse_card};
 
 #[test]
 fn equivalent_spellings_parse_to_same_card() {
@@ -24,11 +24,12 @@ fn equivalent_spellings_parse_to_same_card() {
 
 #[test]
 fn accepts_stripe_and_lago_tier_syntax() {
-    let tiers =
-        |tiers: &str| parse_card(&card_with_price(&format!("model = \"graduated\"\ntiers = [{tiers}]")));
-    let canonical_card = tiers("{ up_to = 10, price = 2 }, { price = 1 }");
-    assert_eq!(tiers("{ up_to = 10, price = 2 }, { up_to = inf, price = 1 }"), canonical_card);
-    assert_eq!(tiers("{ from = 0, up_to = 10, price = 2 }, { from = 10, price = 1 }"), canonical_card);
+    let parse_tiers = |parse_tiers: &str| {
+        parse_card(&card_with_price(&format!("model = \"graduated\"\ntiers = [{parse_tiers}]")))
+    };
+    let canonical_card = parse_tiers("{ up_to = 10, price = 2 }, { price = 1 }");
+    assert_eq!(parse_tiers("{ up_to = 10, price = 2 }, { up_to = inf, price = 1 }"), canonical_card);
+    assert_eq!(parse_tiers("{ from = 0, up_to = 10, price = 2 }, { from = 10, price = 1 }"), canonical_card);
 }
 
 #[test]
@@ -125,18 +126,20 @@ fn errors_have_line_number_and_remedy() {
 
 #[test]
 fn truncated_file_does_not_panic() {
-    let full_card = manual_cards()[1];
+    let full_card = documented_cards()[1];
     let parsed_count = (0..=full_card.len()).filter(|end| Card::parse(&full_card[..*end]).is_ok()).count();
     assert!(0 < parsed_count && parsed_count < full_card.len() / 2, "{parsed_count}");
 }
 
 #[test]
 fn rate_card_edit_may_change_only_unbilled_months() {
-    let text = manual_cards()[1];
+    let card_text = documented_cards()[1];
     let check_edit = |from: &str, to: &str, billed_month: &str| {
-        assert!(text.contains(from), "{from}");
-        let result = parse_card(text)
-            .check_unchanged_through(&parse_card(&text.replacen(from, to, 1)), billed_month.parse().unwrap());
+        assert!(card_text.contains(from), "{from}");
+        let result = parse_card(card_text).check_unchanged_through(
+            &parse_card(&card_text.replacen(from, to, 1)),
+            billed_month.parse().unwrap(),
+        );
         result.map_err(|error| error.to_string())
     };
     for (from, to, allowed_through, expected) in [

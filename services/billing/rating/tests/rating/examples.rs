@@ -1,18 +1,21 @@
 //! Rating examples whose amounts are calculated by hand in the comments.
 
 use meridian_rating::Meter::{Egress, Ingress, Requests, Storage};
-use meridian_rating::{CarryOver, ChargeItem, MonthUsage, RateError, Terms};
+use meridian_rating::{BillingTerms, CarryOver, ChargeItem, MonthUsage, RateError};
 
-use crate::support::{GIB, amounts, card_with_price, manual_cards, parse_card, rate, total, try_rate};
+use crate::support::{
+    GIB, amounts, card_with_price, documented_cards, parse_card, rate, total_amount, try_rate,
+};
 
 /// Returns the cost in cents of `requests` requests in one month.
 fn cost_in_cents(price: &str, requests: u128) -> i128 {
-    total(&rate(&parse_card(&card_with_price(price)), "2026-01", &[(Requests, "us", "05", requests)])).0
+    total_amount(&rate(&parse_card(&card_with_price(price)), "2026-01", &[(Requests, "us", "05", requests)]))
+        .0
 }
 
 #[test]
-fn manual_examples_are_correct() {
-    let [short_card, full_card] = manual_cards()[..] else { panic!("the manual has two cards") };
+fn documented_examples_are_correct() {
+    let [short_card, full_card] = documented_cards()[..] else { panic!("the manual has two cards") };
     assert_eq!(amounts(&rate(&parse_card(short_card), "2026-01", &[(Ingress, "us", "01", 3 * GIB)])), [15]);
     let gib_month = GIB * 31 * 86_400;
     let usage_rows = [
@@ -45,7 +48,7 @@ fn rounds_half_to_even_exactly() {
     );
     let half_cent_bytes = 5 * 10u128.pow(30);
     assert_eq!(
-        [half_cent_bytes, half_cent_bytes + 1].map(|bytes| total(&rate(
+        [half_cent_bytes, half_cent_bytes + 1].map(|bytes| total_amount(&rate(
             &tiny_price_card,
             "2026-01",
             &[(Egress, "us", "01", bytes)]
@@ -62,11 +65,11 @@ fn rounds_half_to_even_exactly() {
 
 #[test]
 fn each_currency_is_rounded_to_its_own_unit() {
-    let cost = |code| {
+    let cost_in_currency = |code| {
         let card = parse_card(&card_with_price("price = 2.4995").replace("USD", code));
-        card.currency().format(total(&rate(&card, "2026-01", &[(Requests, "us", "01", 1)])))
+        card.currency().format(total_amount(&rate(&card, "2026-01", &[(Requests, "us", "01", 1)])))
     };
-    assert_eq!(["JPY", "USD", "KWD"].map(cost), ["2", "2.50", "2.500"]);
+    assert_eq!(["JPY", "USD", "KWD"].map(cost_in_currency), ["2", "2.50", "2.500"]);
 }
 
 #[test]
@@ -107,8 +110,8 @@ fn usage_accumulates_across_mid_month_price_change() {
     // 3 + 1.
     assert_eq!(rate_both_periods(&tiers("volume", 2, 1), &tiers("volume", 4, 3)), [6_000, 21_100]);
     // Two packages of 50 requests start in the first pricing period, and the third starts in the second period.
-    let package = |price| format!("model = \"package\"\nsize = 50\nprice = {price}");
-    assert_eq!(rate_both_periods(&package(5), &package(7)), [1_000, 700]);
+    let package_price_toml = |price| format!("model = \"package\"\nsize = 50\nprice = {price}");
+    assert_eq!(rate_both_periods(&package_price_toml(5), &package_price_toml(7)), [1_000, 700]);
 }
 
 #[test]
@@ -137,11 +140,11 @@ fn prorates_minimum_by_day() {
     );
     // April's minimum is prorated over its 30 days: 30 × 10/30 + 100 × 10/30.
     assert_eq!(
-        ["2026-03", "2026-04", "2026-05"].map(|month| total(&rate(&card, month, &[])).0),
+        ["2026-03", "2026-04", "2026-05"].map(|month| total_amount(&rate(&card, month, &[])).0),
         [0, 4_333, 10_000]
     );
     let usage = MonthUsage::new("2026-05".parse().unwrap());
-    assert_eq!(card.rate(&usage, Terms::UsageOnly, &mut CarryOver::default()), Ok(Vec::new()));
+    assert_eq!(card.rate(&usage, BillingTerms::UsageOnly, &mut CarryOver::default()), Ok(Vec::new()));
 }
 
 #[test]

@@ -4,27 +4,31 @@ use meridian_rating::Meter::Requests;
 use meridian_rating::{Amount, Charge, ChargeItem, Decimal, split};
 use proptest::prelude::*;
 
-use crate::support::{card_with_price, parse_card, rate, total};
+use crate::support::{card_with_price, parse_card, rate, total_amount};
 
 /// Generates a price in TOML. Amounts are multiples of `step` ten-thousandths.
-fn price(models: &'static [&'static str], step: i64) -> impl Strategy<Value = String> {
+fn any_price(models: &'static [&'static str], step: i64) -> impl Strategy<Value = String> {
     let tiers = prop::collection::vec((1..400u32, 0..900i64, 0..900i64), 1..5);
     (prop::sample::select(models), 0..200u32, tiers).prop_map(move |(model, free, tiers)| {
-        let money = |amount| Decimal::new(amount * step, 4);
+        let to_money = |amount| Decimal::new(amount * step, 4);
         let (size, first_price, _) = tiers[0];
-        let mut end = 0;
+        let mut tier_end = 0;
         let tier_entries = tiers.iter().map(|&(width, price, flat)| {
-            end += width;
-            format!("{{ up_to = {end}, price = {}, flat = {} }}, ", money(price), money(flat))
+            tier_end += width;
+            format!("{{ up_to = {tier_end}, price = {}, flat = {} }}, ", to_money(price), to_money(flat))
         });
-        let keys = match model {
-            "flat" => format!("price = {}", money(first_price)),
-            "package" => format!("size = {size}\nprice = {}", money(first_price)),
+        let price_toml = match model {
+            "flat" => format!("price = {}", to_money(first_price)),
+            "package" => format!("size = {size}\nprice = {}", to_money(first_price)),
             _ => {
-                format!("tiers = [{}{{ price = {} }}]", tier_entries.collect::<String>(), money(first_price))
+                format!(
+                    "tiers = [{}{{ price = {} }}]",
+                    tier_entries.collect::<String>(),
+                    to_money(first_price)
+                )
             }
         };
-        format!("model = \"{model}\"\nfree = {free}\n{keys}")
+        format!("model = \"{model}\"\nfree = {free}\n{price_toml}")
     })
 }
 
@@ -32,18 +36,18 @@ const MONOTONIC_MODELS: &[&str] = &["flat", "graduated", "package"];
 const ALL_MODELS: &[&str] = &["flat", "graduated", "package", "volume"];
 
 /// Generates usage as (day of January, region, requests).
-fn usage() -> impl Strategy<Value = Vec<(u8, &'static str, u128)>> {
+fn any_usage() -> impl Strategy<Value = Vec<(u8, &'static str, u128)>> {
     prop::collection::vec((1..=31u8, prop::sample::select(&["us", "eu"][..]), 0..300u128), 0..12)
 }
 
-fn rate_january(text: &str, usage: &[(u8, &str, u128)]) -> Vec<Charge> {
+fn rate_january(card_text: &str, usage: &[(u8, &str, u128)]) -> Vec<Charge> {
     let days: Vec<String> = usage.iter().map(|(day, ..)| format!("{day:02}")).collect();
     let usage_rows: Vec<_> = usage
         .iter()
         .zip(&days)
         .map(|(&(_, region, count), day)| (Requests, region, &day[..], count))
         .collect();
-    rate(&parse_card(text), "2026-01", &usage_rows)
+    rate(&parse_card(card_text), "2026-01", &usage_rows)
 }
 
 /// Returns a period with the same price, starting on `day`.
@@ -70,40 +74,40 @@ proptest! {
     #[test]
     fn rounding_matches_rust_decimal(price in 0..1_000_000i64, count in 0..1_000_000u32) {
         let price = Decimal::new(price, 5);
-        let actual = total(&rate_january(&card_with_price(&format!("price = {price}")), &[(1, "us", count.into())]));
+        let actual = total_amount(&rate_january(&card_with_price(&format!("price = {price}")), &[(1, "us", count.into())]));
         prop_assert_eq!(Decimal::from_i128_with_scale(actual.0, 2), (price * Decimal::from(count)).round_dp(2));
     }
 
     #[test]
-    fn more_usage_never_costs_less(price in price(MONOTONIC_MODELS, 1), mut usage in usage(), day in 1..=31u8, extra in 1..300u128, terms in (0..20u8, 1..20u8, 1..20u8)) {
+    fn more_usage_never_costs_less(price in any_price(MONOTONIC_MODELS, 1), mut usage in any_usage(), day in 1..=31u8, extra in 1..300u128, terms in (0..20u8, 1..20u8, 1..20u8)) {
         let (minimum, commitment, credit) = terms;
         let days = "from = 2026-01-01\nuntil = 2026-01-31";
-        let text = card_with_price(&price).replace("[[period]]", &format!("[[period]]\nminimum = {minimum}"))
+        let card_text = card_with_price(&price).replace("[[period]]", &format!("[[period]]\nminimum = {minimum}"))
             + &format!("[[commitment]]\nname = \"a\"\n{days}\namount = {commitment}\n[[credit]]\nname = \"b\"\n{days}\namount = {credit}");
-        let before = total(&rate_january(&text, &usage));
+        let original_total = total_amount(&rate_january(&card_text, &usage));
         usage.push((day, "us", extra));
-        prop_assert!(Amount::ZERO <= before && before <= total(&rate_january(&text, &usage)));
+        prop_assert!(Amount::ZERO <= original_total && original_total <= total_amount(&rate_january(&card_text, &usage)));
     }
 
     #[test]
-    fn a_period_that_changes_nothing_changes_no_line(price in price(ALL_MODELS, 1), usage in usage(), day in 2..=31u8) {
+    fn identical_period_changes_no_line(price in any_price(ALL_MODELS, 1), usage in any_usage(), day in 2..=31u8) {
         prop_assert_eq!(rate_january(&(card_with_price(&price) + &repeated_period(&price, day)), &usage), rate_january(&card_with_price(&price), &usage));
     }
 
     /// Splitting a month into two identically priced periods does not change its total. Prices are whole cents to avoid
     /// rounding, and a price for an unused region forces separate lines.
     #[test]
-    fn a_month_split_at_any_day_sums_to_the_month(price in price(ALL_MODELS, 100), usage in usage(), day in 2..=31u8) {
+    fn splitting_month_preserves_total(price in any_price(ALL_MODELS, 100), usage in any_usage(), day in 2..=31u8) {
         let regional_price = "[[period.price]]\nmeter = \"requests\"\nregion = \"ap\"\nunit = \"request\"\nprice = 1";
         let parts = rate_january(&(card_with_price(&price) + &repeated_period(&price, day) + regional_price), &usage);
         prop_assert!(parts.iter().all(|part| part.item == ChargeItem::Usage(Requests, None) && part.last_day.index_in_month() - part.first_day.index_in_month() < 30));
-        prop_assert_eq!(total(&parts), total(&rate_january(&card_with_price(&price), &usage)));
-        let counted: u128 = parts.iter().map(|part| part.used.unwrap().0).sum();
-        prop_assert_eq!(counted, usage.iter().map(|(.., count)| count).sum::<u128>());
+        prop_assert_eq!(total_amount(&parts), total_amount(&rate_january(&card_with_price(&price), &usage)));
+        let billed_quantity: u128 = parts.iter().map(|part| part.quantity_and_unit.unwrap().0).sum();
+        prop_assert_eq!(billed_quantity, usage.iter().map(|(.., count)| count).sum::<u128>());
     }
 
     #[test]
-    fn the_same_usage_in_any_order_gives_the_same_charges(price in price(ALL_MODELS, 1), (usage, shuffled) in usage().prop_flat_map(|usage| (Just(usage.clone()), Just(usage).prop_shuffle()))) {
+    fn charges_ignore_usage_order(price in any_price(ALL_MODELS, 1), (usage, shuffled) in any_usage().prop_flat_map(|usage| (Just(usage.clone()), Just(usage).prop_shuffle()))) {
         prop_assert_eq!(rate_january(&card_with_price(&price), &usage), rate_january(&card_with_price(&price), &shuffled));
     }
 }

@@ -1,6 +1,8 @@
 //! Helpers for building and rating cards in tests.
 
-use meridian_rating::{Amount, Card, CarryOver, Charge, Counted, Day, Meter, MonthUsage, RateError, Terms};
+use meridian_rating::{
+    Amount, BillingTerms, Card, CarryOver, Charge, Counted, Day, Meter, MonthUsage, RateError,
+};
 
 pub const GIB: Counted = 1 << 30;
 
@@ -19,9 +21,9 @@ pub fn card_with_price(price: &str) -> String {
 }
 
 /// Returns the example cards in docs/billing/rate-cards.md.
-pub fn manual_cards() -> Vec<&'static str> {
-    let page = include_str!("../../../../../docs/billing/rate-cards.md");
-    page.split("```toml\n").skip(1).map(|block_text| block_text.split("```").next().unwrap()).collect()
+pub fn documented_cards() -> Vec<&'static str> {
+    let docs_page = include_str!("../../../../../docs/billing/rate-cards.md");
+    docs_page.split("```toml\n").skip(1).map(|block_text| block_text.split("```").next().unwrap()).collect()
 }
 
 pub fn try_rate(
@@ -34,7 +36,7 @@ pub fn try_rate(
     for &(meter, region, day, counted) in usage_rows {
         usage.add(meter, region, format!("{month}-{day}").parse::<Day>().unwrap(), counted);
     }
-    card.rate(&usage, Terms::All, carry_over)
+    card.rate(&usage, BillingTerms::All, carry_over)
 }
 
 pub fn rate(card: &Card, month: &str, usage_rows: &[UsageRow]) -> Vec<Charge> {
@@ -45,6 +47,6 @@ pub fn amounts(charges: &[Charge]) -> Vec<i128> {
     charges.iter().map(|charge| charge.amount.0).collect()
 }
 
-pub fn total(charges: &[Charge]) -> Amount {
+pub fn total_amount(charges: &[Charge]) -> Amount {
     charges.iter().map(|charge| charge.amount).sum()
 }

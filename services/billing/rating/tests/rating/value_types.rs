@@ -11,7 +11,7 @@ fn calendar_matches_jiff() {
         assert_eq!(day.start(), Timestamp(number * 86_400_000));
         assert_eq!((Day::of(day.start()), Day::of(Timestamp(day.end().0 - 1))), (day, day));
         assert_eq!(
-            (day.index_in_month() + 1, day.month().length()),
+            (day.index_in_month() + 1, day.month().day_count()),
             (jiff_date.day() as usize, jiff_date.days_in_month() as usize)
         );
         if number % 97 == 0 {

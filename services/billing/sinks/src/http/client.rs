@@ -74,8 +74,12 @@ impl HttpClient {
         if !response.status.is_success() {
             return Err(response.error_summary);
         }
-        serde_json::from_str(&response.body_text)
-            .map_err(|_| format!("the service did not respond with JSON; check the sink's `url`. Response: {}", response.error_summary))
+        serde_json::from_str(&response.body_text).map_err(|_| {
+            format!(
+                "the service did not respond with JSON; check the sink's `url`. Response: {}",
+                response.error_summary
+            )
+        })
     }
 
     fn url_for(&self, path: &str) -> String {
@@ -104,22 +108,22 @@ impl HttpClient {
         let request = request.header(USER_AGENT, concat!("meridian/", env!("CARGO_PKG_VERSION")));
         let request =
             request.body(Full::from(body)).map_err(|error| format!("cannot build the request: {error}"))?;
-        let exchange = async {
+        let send_and_read = async {
             let response = self.client.request(request).await;
             let (head, mut body) =
                 response.map_err(|error| format!("{host}: {}", format_with_causes(&error)))?.into_parts();
-            let mut bytes = Vec::new();
+            let mut body_bytes = Vec::new();
             // Ignore errors while reading the body, because the status is valid even if the body is cut off.
-            while bytes.len() < MAX_RESPONSE_BYTES
+            while body_bytes.len() < MAX_RESPONSE_BYTES
                 && let Some(Ok(frame)) = body.frame().await
             {
-                bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+                body_bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
             }
-            Ok::<_, String>((head, String::from_utf8_lossy(&bytes).into_owned()))
+            Ok::<_, String>((head, String::from_utf8_lossy(&body_bytes).into_owned()))
         };
         let timeout_message = |_| format!("{host} did not respond within {} s", REQUEST_TIMEOUT.as_secs());
         let (head, body_text) =
-            Box::pin(timeout(REQUEST_TIMEOUT, exchange)).await.map_err(timeout_message)??;
+            Box::pin(timeout(REQUEST_TIMEOUT, send_and_read)).await.map_err(timeout_message)??;
         let redacted_body = secret.map_or_else(|| body_text.clone(), |secret| secret.redact(&body_text));
         let excerpt: String = redacted_body
             .split_whitespace()
@@ -147,8 +151,8 @@ fn parse_retry_after(retry_after: &str) -> Option<Duration> {
 }
 
 impl HttpResponse {
-    /// Only 400, 413 and 422 reject the records themselves. Any other failure, such as a wrong key or URL, would affect
-    /// the next record too, so it is retried.
+    /// Converts the HTTP status to a delivery result. Only 400, 413 and 422 reject the records themselves. Any other
+    /// failure, such as a wrong API key or URL, would affect every record and is retried.
     pub fn into_result(self) -> Result<(), DeliveryError> {
         match self.status.as_u16() {
             200..300 => Ok(()),

@@ -59,8 +59,8 @@ impl ServiceMapping {
     ) -> Result<String, String> {
         let (mut missing_meters, mut problems) = (Vec::new(), Vec::new());
         for name in meters.iter().map(|meter| self.meter_name(*meter)) {
-            // Take the best matching meter, because OpenMeter can have several for one event type and one that sums is
-            // enough.
+            // Take the matching meter with the fewest problems. OpenMeter can have several meters for one event type,
+            // and only one needs to be correct.
             match remote_meters
                 .iter()
                 .filter(|meter| meter.name == name)
@@ -82,7 +82,10 @@ impl ServiceMapping {
             ));
         }
         if problems.is_empty() {
-            return Ok("the billing service is reachable, and each exported meter exists there and sums its usage".to_owned());
+            return Ok(
+                "the billing service is reachable, and each exported meter exists there and sums its usage"
+                    .to_owned(),
+            );
         }
         Err(problems.join("; "))
     }
@@ -117,15 +120,19 @@ impl RemoteMeter {
     pub fn parse_list(list: &Value, name_field: &str, required_settings: &[(&str, &str)]) -> Vec<Self> {
         let parse_meter = |meter: &Value| {
             let problems = required_settings.iter().filter_map(|&(path, expected)| {
-                let actual = match path.split('.').fold(meter, |value, key| &value[key]) {
+                let actual_value = match path.split('.').fold(meter, |value, key| &value[key]) {
                     Value::Null | Value::Bool(false) => String::new(),
                     Value::String(text) => text.clone(),
                     other_value => other_value.to_string(),
                 };
                 let describe_value =
                     |value: &str| if value.is_empty() { "unset".to_owned() } else { format!("{value:?}") };
-                (actual != expected).then(|| {
-                    format!("{path} is {} but must be {}", describe_value(&actual), describe_value(expected))
+                (actual_value != expected).then(|| {
+                    format!(
+                        "{path} is {} but must be {}",
+                        describe_value(&actual_value),
+                        describe_value(expected)
+                    )
                 })
             });
             Some(Self { name: meter[name_field].as_str()?.to_owned(), problems: problems.collect() })

@@ -46,12 +46,12 @@ pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>,
     Ok(RemoteMeter::parse_list(&client.get("/api/v1/meters").await?, "eventType", &required_settings))
 }
 
-/// Tests deduplication, because no API shows the setting. Sends an unmetered event twice and then a marker, and counts
-/// the duplicates once the marker is stored.
+/// Tests whether OpenMeter drops duplicate events, because no API shows that setting. Sends an unmetered event twice
+/// and then a sentinel event, and counts the stored copies once the sentinel appears.
 pub(super) async fn check_deduplication(client: &HttpClient, cluster: &str) -> Result<(), String> {
     let now = SystemClock.now();
-    let prefix = format!("check-{}-{}-", now.0, std::process::id());
-    let (repeated_id, marker_id) = (format!("{prefix}repeated"), format!("{prefix}marker"));
+    let event_id_prefix = format!("check-{}-{}-", now.0, std::process::id());
+    let (repeated_id, marker_id) = (format!("{event_id_prefix}repeated"), format!("{event_id_prefix}marker"));
     let inconclusive_error =
         |reason: String| format!("cannot test whether OpenMeter drops duplicate events: {reason}");
     for id in [&repeated_id, &repeated_id, &marker_id] {
@@ -68,7 +68,7 @@ pub(super) async fn check_deduplication(client: &HttpClient, cluster: &str) -> R
     while Instant::now() < deadline {
         // One query finds all the test events, because OpenMeter's `id` filter matches part of an id.
         let stored_events =
-            client.get(&format!("/api/v1/events?id={prefix}")).await.map_err(inconclusive_error)?;
+            client.get(&format!("/api/v1/events?id={event_id_prefix}")).await.map_err(inconclusive_error)?;
         let count_stored = |id: &str| {
             stored_events.as_array().into_iter().flatten().filter(|item| item["event"]["id"] == id).count()
         };

@@ -23,20 +23,22 @@ const MAX_EVENTS_PER_RECORD: i128 = 100_000;
 /// Values in a configured unit have at most this many decimals.
 const MAX_VALUE_DECIMALS: u32 = 12;
 
-/// The quantity in the meter's configured unit, as digits and a number of decimals. It is rounded towards zero to fit into one value,
-/// unless its whole part alone is too long.
+/// Converts usage to the meter's configured unit, as an integer and its number of decimal places. Decimals are
+/// truncated to fit Stripe's 15-digit limit, but the whole part never is.
 fn convert_quantity(mapping: &ServiceMapping, usage: &UsageEntry) -> (i128, u32) {
     let Some((_, unit)) = mapping.units.iter().find(|(meter, _)| *meter == usage.meter) else {
         return (usage.quantity, 0);
     };
     let unit_size = unit.size(Month::of(usage.from));
-    let digits = |decimals: u32| {
+    let scale_to_decimals = |decimals: u32| {
         i128::try_from(scaled(usage.quantity.unsigned_abs(), 10_u128.pow(decimals), unit_size))
             .unwrap_or(i128::MAX)
     };
-    let decimals =
-        (0..=MAX_VALUE_DECIMALS).rev().find(|decimals| digits(*decimals) <= MAX_EVENT_VALUE).unwrap_or(0);
-    (digits(decimals) * usage.quantity.signum(), decimals)
+    let decimals = (0..=MAX_VALUE_DECIMALS)
+        .rev()
+        .find(|decimals| scale_to_decimals(*decimals) <= MAX_EVENT_VALUE)
+        .unwrap_or(0);
+    (scale_to_decimals(decimals) * usage.quantity.signum(), decimals)
 }
 
 pub(super) fn classify(mapping: &ServiceMapping, record: &Record, now: Timestamp) -> Eligibility {
@@ -81,7 +83,7 @@ pub(super) async fn send(
         }
         let ((mut remaining_value, decimals), mut part_number) = (convert_quantity(mapping, usage), 1);
         while remaining_value != 0 {
-            let value = remaining_value.clamp(-MAX_EVENT_VALUE, MAX_EVENT_VALUE);
+            let event_value = remaining_value.clamp(-MAX_EVENT_VALUE, MAX_EVENT_VALUE);
             let identifier =
                 if part_number == 1 { event.id.to_owned() } else { format!("{}-{part_number}", event.id) };
             let body = encode_form(&[
@@ -89,7 +91,10 @@ pub(super) async fn send(
                 ("identifier", &identifier),
                 ("timestamp", &(usage.from.0 / 1000).to_string()),
                 ("payload[stripe_customer_id]", event.customer),
-                ("payload[value]", &Decimal::from_i128_with_scale(value, decimals).normalize().to_string()),
+                (
+                    "payload[value]",
+                    &Decimal::from_i128_with_scale(event_value, decimals).normalize().to_string(),
+                ),
             ]);
             let response =
                 client.post("/v1/billing/meter_events", "application/x-www-form-urlencoded", body).await?;
@@ -100,7 +105,7 @@ pub(super) async fn send(
             if !is_duplicate {
                 response.into_result()?;
             }
-            (remaining_value, part_number) = (remaining_value - value, part_number + 1);
+            (remaining_value, part_number) = (remaining_value - event_value, part_number + 1);
         }
     }
     Ok(())

@@ -18,11 +18,11 @@ use crate::secret::Secret;
 
 /// Parses the signing keys. A secret has several during key rotation.
 pub(super) fn signing_keys(secret: Option<&Secret>) -> Result<Vec<hmac::Key>, String> {
-    let key = |text: &str| {
+    let parse_key = |text: &str| {
         let bytes = STANDARD.decode(text.strip_prefix("whsec_")?).ok()?;
         (24..=64).contains(&bytes.len()).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
     };
-    let keys = secret.and_then(|secret| secret.reveal().split_whitespace().map(key).collect());
+    let keys = secret.and_then(|secret| secret.reveal().split_whitespace().map(parse_key).collect());
     keys.ok_or_else(|| {
         "the secret must be whsec_ followed by 24 to 64 bytes in base64; generate one with `echo \
          whsec_$(openssl rand -base64 32)`"

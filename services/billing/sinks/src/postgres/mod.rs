@@ -15,14 +15,14 @@ use self::connect::{Connection, PostgresConnector};
 use crate::config::{DatabaseConfig, SinkConfig};
 use crate::error::format_with_causes;
 use crate::outcome::DeliveryError;
-use crate::position::Position;
+use crate::position::ExportPosition;
 use crate::record::Record;
 
 /// Timeout for connecting to PostgreSQL and running one transaction.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct PostgresReceiver {
-    dialer: PostgresConnector,
+    connector: PostgresConnector,
     schema: String,
     /// A cached connection on which the tables have been checked.
     connection: Option<Connection>,
@@ -42,7 +42,7 @@ impl From<tokio_postgres::Error> for DeliveryError {
 impl PostgresReceiver {
     pub fn new(sink: &SinkConfig, database: &DatabaseConfig) -> Result<Self, String> {
         Ok(Self {
-            dialer: PostgresConnector::new(sink, database)?,
+            connector: PostgresConnector::new(sink, database)?,
             schema: database.schema.clone(),
             connection: None,
         })
@@ -52,15 +52,15 @@ impl PostgresReceiver {
         &mut self,
         cluster: &str,
         records: &[Record],
-        current_position: &Position,
-        next_position: &Position,
+        current_position: &ExportPosition,
+        next_position: &ExportPosition,
     ) -> Result<(), DeliveryError> {
         let store_attempt = async {
             // The connection is cached again only on success.
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 None => {
-                    let mut connection = self.dialer.connect().await.map_err(DeliveryError::retryable)?;
+                    let mut connection = self.connector.connect().await.map_err(DeliveryError::retryable)?;
                     let transaction = connection.client.transaction().await?;
                     self.prepare_tables(&transaction, cluster).await?;
                     transaction.commit().await?;
@@ -69,7 +69,7 @@ impl PostgresReceiver {
             };
             let transaction = connection.client.transaction().await?;
             let row = transaction.query_one("SELECT position::text FROM sink FOR UPDATE", &[]).await?;
-            let stored_position: Position = serde_json::from_str(row.try_get(0)?).map_err(|error| {
+            let stored_position: ExportPosition = serde_json::from_str(row.try_get(0)?).map_err(|error| {
                 DeliveryError::retryable(format!("cannot read the position in table sink: {error}"))
             })?;
             if stored_position != *current_position && stored_position != *next_position {
@@ -96,7 +96,7 @@ impl PostgresReceiver {
     /// Checks the database by connecting and creating or migrating the tables in a transaction that is rolled back.
     pub async fn check(&self, cluster: &str) -> Result<String, String> {
         let check_attempt = async {
-            let mut connection = self.dialer.connect().await.map_err(DeliveryError::retryable)?;
+            let mut connection = self.connector.connect().await.map_err(DeliveryError::retryable)?;
             let transaction = connection.client.transaction().await?;
             let tables_existed = self.prepare_tables(&transaction, cluster).await?;
             let query =
@@ -104,10 +104,10 @@ impl PostgresReceiver {
             let row = transaction.query_one(query, &[]).await?;
             transaction.rollback().await?;
             let version: String = row.try_get(0)?;
-            let encryption = if row.try_get(1)? { "encrypted" } else { "not encrypted" };
-            let tables =
+            let encryption_status = if row.try_get(1)? { "encrypted" } else { "not encrypted" };
+            let tables_status =
                 if tables_existed { "the tables exist" } else { "the first run will create the tables" };
-            Ok(format!("PostgreSQL {version}, {encryption}; {tables}"))
+            Ok(format!("PostgreSQL {version}, {encryption_status}; {tables_status}"))
         };
         Box::pin(timeout(QUERY_TIMEOUT, check_attempt))
             .await
@@ -146,14 +146,20 @@ impl PostgresReceiver {
             Some((_, version)) => version,
         };
         if version < tables::SCHEMA_VERSION {
-            tables::migrate(transaction, schema, version, cluster, &position_json(&Position::default()))
-                .await?;
+            tables::migrate(
+                transaction,
+                schema,
+                version,
+                cluster,
+                &position_json(&ExportPosition::default()),
+            )
+            .await?;
         }
         Ok(version > 0)
     }
 }
 
-fn position_json(position: &Position) -> String {
+fn position_json(position: &ExportPosition) -> String {
     serde_json::json!(position).to_string()
 }
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use meridian_tls::{Authority, Subject, Validity};
+use meridian_tls::{CertificateAuthority, CertificateSubject, Validity};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
@@ -24,7 +24,7 @@ pub struct TestDatabase {
     bin_dir: PathBuf,
     is_root: bool,
     pub port: u16,
-    /// Reserves the TCP `port` against other tests, which all bind the UDP port of the same number first.
+    /// A UDP socket that reserves `port`. Every test binds the UDP port before using the TCP port of the same number.
     _port_lock: UdpSocket,
     /// The certificate of the CA that signed the server's certificate for 127.0.0.1.
     pub ca_certificate: String,
@@ -46,9 +46,9 @@ impl TestDatabase {
         };
         let dir = TempDir::new_in("/tmp").unwrap();
         let validity = Validity::lasting(Duration::from_secs(3600));
-        let authority = Authority::new("db.test", validity).unwrap();
+        let authority = CertificateAuthority::new("db.test", validity).unwrap();
         let server_certificate =
-            authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
+            authority.issue(&CertificateSubject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
         let key_path = server_certificate.write(dir.path(), "db").unwrap().key.unwrap();
         std::fs::write(dir.path().join("password"), API_KEY).unwrap();
         let is_root = key_path.metadata().unwrap().uid() == 0;

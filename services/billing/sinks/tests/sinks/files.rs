@@ -55,10 +55,13 @@ fn config_errors_name_sink_and_key() {
 
 #[test]
 fn config_examples_in_manual_parse() {
-    let manual = include_str!("../../../../../docs/billing/sinks.md");
-    let files: Vec<&str> =
-        manual.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
-    assert!(!files.is_empty() && files.iter().all(|text| SinkFixture::new(text).config().is_ok()));
+    let docs_page = include_str!("../../../../../docs/billing/sinks.md");
+    let example_configs: Vec<&str> =
+        docs_page.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+    assert!(
+        !example_configs.is_empty()
+            && example_configs.iter().all(|text| SinkFixture::new(text).config().is_ok())
+    );
 }
 
 #[tokio::test]

@@ -30,9 +30,9 @@ pub fn encode_webhook_secret(key: &[u8]) -> String {
 
 /// Returns the configuration of a sink that is named after its kind.
 pub fn sink_toml(kind: &str, url: &str, extra_toml: &str) -> String {
-    let secret = if kind == "webhook" { "signing" } else { "key" };
+    let secret_file_name = if kind == "webhook" { "signing" } else { "key" };
     format!(
-        "[[sink]]\nname = '{kind}'\nkind = '{kind}'\nurl = '{url}'\nsecret_file = '{secret}'\n{extra_toml}\n"
+        "[[sink]]\nname = '{kind}'\nkind = '{kind}'\nurl = '{url}'\nsecret_file = '{secret_file_name}'\n{extra_toml}\n"
     )
 }
 
@@ -50,7 +50,7 @@ impl SinkFixture {
     }
 
     pub fn write_file(&self, name: &str, text: &str) {
-        meridian_files::replace(&self.path(name), text.as_bytes(), ReadAccess::Owner).unwrap();
+        meridian_files::replace_atomically(&self.path(name), text.as_bytes(), ReadAccess::Owner).unwrap();
     }
 
     pub fn delete_state(&self) {

@@ -76,8 +76,9 @@ impl MockService {
 
     /// Sums one field over all accepted events. `pointer` is the JSON pointer to the field, a numeric string.
     pub fn sum_field(&self, pointer: &str) -> i128 {
-        let number = |event: &Value| Some(event.pointer(pointer)?.as_str().unwrap().parse::<i128>().unwrap());
-        self.state().accepted_events.values().filter_map(number).sum()
+        let parse_field =
+            |event: &Value| Some(event.pointer(pointer)?.as_str().unwrap().parse::<i128>().unwrap());
+        self.state().accepted_events.values().filter_map(parse_field).sum()
     }
 }
 
@@ -87,17 +88,17 @@ impl MockState {
         handler: fn(&mut Self, &MockRequest) -> MockResponse,
         request: &MockRequest,
     ) -> Response {
-        let status = |code| StatusCode::from_u16(code).unwrap();
+        let status = |status_code| StatusCode::from_u16(status_code).unwrap();
         self.request_count += 1;
-        if let Some((code, retry_after)) = self.scripted_responses.pop_front() {
-            return (status(code), [("retry-after", retry_after)]).into_response();
+        if let Some((status_code, retry_after)) = self.scripted_responses.pop_front() {
+            return (status(status_code), [("retry-after", retry_after)]).into_response();
         }
         if self.outage_after_events.is_some_and(|count| self.accepted_events.len() >= count) {
             return status(503).into_response();
         }
-        let (code, body) = handler(self, request);
-        let code = if std::mem::take(&mut self.lose_next_response) { 504 } else { code };
-        (status(code), body.to_string()).into_response()
+        let (status_code, body) = handler(self, request);
+        let status_code = if std::mem::take(&mut self.lose_next_response) { 504 } else { status_code };
+        (status(status_code), body.to_string()).into_response()
     }
 
     fn build_meter_list(&self, mut meter: Value) -> Value {
@@ -151,9 +152,9 @@ fn is_non_empty_string(value: &Value) -> bool {
 
 /// Implements HMAC-SHA256 from RFC 2104, independently of the library that the sink signs with.
 fn compute_signature(key: &[u8], message: &str) -> String {
-    let padded = |pad: u8| (0..64).map(|index| key.get(index).unwrap_or(&0) ^ pad).collect::<Vec<u8>>();
-    let inner = digest(&SHA256, &[&padded(0x36), message.as_bytes()].concat());
-    format!("v1,{}", STANDARD.encode(digest(&SHA256, &[&padded(0x5c), inner.as_ref()].concat())))
+    let pad_key = |pad: u8| (0..64).map(|index| key.get(index).unwrap_or(&0) ^ pad).collect::<Vec<u8>>();
+    let inner_digest = digest(&SHA256, &[&pad_key(0x36), message.as_bytes()].concat());
+    format!("v1,{}", STANDARD.encode(digest(&SHA256, &[&pad_key(0x5c), inner_digest.as_ref()].concat())))
 }
 
 #[test]
@@ -164,9 +165,12 @@ fn mock_signature_matches_python_hmac() {
 pub fn handle_webhook(state: &mut MockState, request: &MockRequest) -> MockResponse {
     let [id, time, signatures] =
         ["webhook-id", "webhook-timestamp", "webhook-signature"].map(|name| request.header(name));
-    let expected = compute_signature(&SIGNING_KEY, &format!("{id}.{time}.{}", request.body));
+    let expected_signature = compute_signature(&SIGNING_KEY, &format!("{id}.{time}.{}", request.body));
     let is_fresh = time.parse::<u64>().is_ok_and(|time| time.abs_diff(SystemClock.now().0 / 1000) < 300);
-    if id.contains('.') || !is_fresh || !signatures.split(' ').any(|signature| signature == expected) {
+    if id.contains('.')
+        || !is_fresh
+        || !signatures.split(' ').any(|signature| signature == expected_signature)
+    {
         return (401, json!("no signature fits"));
     }
     match request.parse_cloud_events() {
@@ -247,10 +251,12 @@ pub fn handle_lago(state: &mut MockState, request: &MockRequest) -> MockResponse
         return reject(json!({ "events": ["too_many_events"] }));
     }
     for (index, event) in events.iter().enumerate() {
-        let is_complete = ["transaction_id", "external_subscription_id", "code"]
+        let has_required_fields = ["transaction_id", "external_subscription_id", "code"]
             .iter()
             .all(|key| is_non_empty_string(&event[key]));
-        if !is_complete || event["timestamp"].as_u64().is_none_or(|time| time >= SystemClock.now().0 / 100) {
+        if !has_required_fields
+            || event["timestamp"].as_u64().is_none_or(|time| time >= SystemClock.now().0 / 100)
+        {
             return reject(json!({ index.to_string(): { "timestamp": ["invalid_format"] } }));
         }
         // A duplicate makes Lago discard the whole batch.
@@ -272,9 +278,9 @@ pub fn handle_openmeter(state: &mut MockState, request: &MockRequest) -> MockRes
         }
         (None, "/api/v1/events", None) if request.body.is_empty() => (200, json!(state.check_events)),
         (None, "/api/v1/events", Some(events)) if events[0]["type"] == "meridian.check" => {
-            let stored = json!({ "event": events[0] });
-            if state.keeps_duplicates || !state.check_events.contains(&stored) {
-                state.check_events.push(stored);
+            let stored_event = json!({ "event": events[0] });
+            if state.keeps_duplicates || !state.check_events.contains(&stored_event) {
+                state.check_events.push(stored_event);
             }
             (204, Value::Null)
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_tls::{Authority, Validity};
+use meridian_tls::{CertificateAuthority, Validity};
 
 use crate::database::TestDatabase;
 use crate::fixture::{API_KEY, SinkFixture, wait_until};
@@ -24,8 +24,8 @@ fn new_fixture(database: &TestDatabase) -> SinkFixture {
 }
 
 #[tokio::test]
-async fn each_record_is_in_the_tables_once_whatever_is_lost() {
-    let Some(database) = TestDatabase::start("each_record_is_in_the_tables_once_whatever_is_lost") else {
+async fn stores_each_record_once_despite_crashes_and_restores() {
+    let Some(database) = TestDatabase::start("stores_each_record_once_despite_crashes_and_restores") else {
         return;
     };
     let (fixture, stream) = (new_fixture(&database), FakeUsageStream::new().with_sample_records());
@@ -48,7 +48,7 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
     let backed_up_position = database.query("SELECT position FROM sink").await;
 
     // The server crashes and restarts.
-    let scenario = async {
+    let crash_scenario = async {
         stream.add_window(US, 1, &[(SHOP_TENANT, u64::MAX)]);
         wait_until("the records are stored", || fixture.status().sent == 8).await;
         database.kill_server();
@@ -57,7 +57,7 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
         database.start_server(true);
         wait_until("delivery resumes", || fixture.status().sent == 10).await;
     };
-    fixture.run_during(&stream, scenario).await;
+    fixture.run_during(&stream, crash_scenario).await;
     let expected_totals = format!("8|{}", u128::from(u64::MAX) + 1638);
     assert_eq!(database.query(TOTALS_QUERY).await, expected_totals);
 
@@ -102,10 +102,11 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
 }
 
 #[tokio::test]
-async fn sslmode_means_what_it_means_to_libpq() {
-    let Some(database) = TestDatabase::start("sslmode_means_what_it_means_to_libpq") else { return };
+async fn sslmode_matches_libpq() {
+    let Some(database) = TestDatabase::start("sslmode_matches_libpq") else { return };
     let (fixture, stream) = (new_fixture(&database), FakeUsageStream::new());
-    let other_authority = Authority::new("other.test", Validity::lasting(Duration::from_secs(3600))).unwrap();
+    let other_authority =
+        CertificateAuthority::new("other.test", Validity::lasting(Duration::from_secs(3600))).unwrap();
     fixture.write_file("other.crt", &other_authority.certificate_and_key().certificate);
     let assert_check = async |host: &str, mode: &str, ca: &str, expected: &str| {
         let ca = if ca.is_empty() { String::new() } else { format!("tls_ca = '{ca}.crt'") };

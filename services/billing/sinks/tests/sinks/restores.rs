@@ -18,7 +18,7 @@ fn total_egress(ledger: &Ledger, stream: &FakeUsageStream) -> i128 {
 }
 
 #[tokio::test]
-async fn ledger_ignores_frames_after_cut_offsets() {
+async fn ledger_ignores_frames_after_given_end_offsets() {
     let stream = FakeUsageStream::new().with_sample_records();
     let original_ledger = build_ledger(&stream, None, &mut |_| {}).await.unwrap();
     stream.add_window(US_RESTORED, 1, &[(SHOP_TENANT, 5)]);
@@ -46,13 +46,13 @@ async fn late_frames_from_before_restore_become_adjustments() {
     stream.add_window(US, 0, &[(SHOP_TENANT, 1)]);
     stream.add_window(US_RESTORED, 1, &[(SHOP_TENANT, 20)]);
     fixture.run_once(&stream).await;
-    // Frames from before the restore arrive late from another region. They seal a usage window that the restored
-    // region has also sealed.
+    // Usage frames from before the restore arrive late from another region. They finalise a usage window that the
+    // restored region has also finalised.
     stream.add_window(US, 1, &[(SHOP_TENANT, 300), (LAB_TENANT, 4000)]);
     webhook.state().outage_after_events = Some(3);
     fixture.run_expecting_failure(&stream).await;
-    // The outage stopped the sink between two adjustments. Add usage to the old and the restored lane before it
-    // resumes.
+    // The outage stopped the sink between two adjustments. Before the sink resumes, add usage to both the pre-restore
+    // lane and the restored lane.
     stream.report_egress(US, 2, &[(LAB_TENANT, 50_000)]);
     stream.add_window(US_RESTORED, 2, &[(SHOP_TENANT, 600_000)]);
     webhook.state().outage_after_events = None;

@@ -113,9 +113,9 @@ async fn stripe_sink_splits_large_values_and_sets_aside_old_usage() {
     let (fixture, stream) =
         (SinkFixture::new(&sink_toml("stripe", &stripe.url, "")), FakeUsageStream::started_days_ago(40));
     stream.add_window(US, 0, &[(SHOP_TENANT, 5)]);
-    let later_window = 10 * 1440;
-    stream.seal_windows_before(US, later_window);
-    stream.add_window(US, later_window, &[(SHOP_TENANT, 2_500_000_000_000_001), (LAB_TENANT, 0)]);
+    let later_window_index = 10 * 1440;
+    stream.seal_windows_before(US, later_window_index);
+    stream.add_window(US, later_window_index, &[(SHOP_TENANT, 2_500_000_000_000_001), (LAB_TENANT, 0)]);
     fixture.run_once(&stream).await;
     assert_eq!((stripe.accepted_count(), stripe.sum_field(STRIPE_VALUE_POINTER)), (3, 2_500_000_000_000_001));
     assert!(
@@ -123,8 +123,9 @@ async fn stripe_sink_splits_large_values_and_sets_aside_old_usage() {
         "{}",
         fixture.event_log()
     );
-    let since = meridian_rating::Day::of(meridian_types::Timestamp(stream.start_ms + DAY_MS));
-    fixture.write_file("sinks.toml", &sink_toml("stripe", &stripe.url, &format!("since = {since}")));
+    let export_since_day = meridian_rating::Day::of(meridian_types::Timestamp(stream.start_ms + DAY_MS));
+    fixture
+        .write_file("sinks.toml", &sink_toml("stripe", &stripe.url, &format!("since = {export_since_day}")));
     fixture.run_once(&stream).await;
     assert_eq!((fixture.status().set_aside, stripe.accepted_count()), (0, 3));
 }

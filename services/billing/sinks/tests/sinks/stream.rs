@@ -30,7 +30,7 @@ pub struct FakeUsageStream {
     pub lanes: RefCell<BTreeMap<Origin, Vec<Bytes>>>,
     pub frames_read: Cell<usize>,
     pub is_unreachable: Cell<bool>,
-    fact_count: Cell<u64>,
+    billing_fact_count: Cell<u64>,
     report_counts: RefCell<BTreeMap<Origin, u64>>,
 }
 
@@ -46,13 +46,15 @@ impl FakeUsageStream {
             lanes: RefCell::default(),
             frames_read: Cell::default(),
             is_unreachable: Cell::default(),
-            fact_count: Cell::default(),
+            billing_fact_count: Cell::default(),
             report_counts: RefCell::default(),
         };
-        stream
-            .add_fact(Fact::Metering(v1::Metering { since_ms: stream.start_ms, window_ms: USAGE_WINDOW_MS }));
+        stream.add_billing_fact(Fact::Metering(v1::Metering {
+            since_ms: stream.start_ms,
+            window_ms: USAGE_WINDOW_MS,
+        }));
         for (id, name) in [(1, "us"), (2, "eu")] {
-            stream.add_fact(Fact::Region(v1::RegionFact { id, name: name.into() }));
+            stream.add_billing_fact(Fact::Region(v1::RegionFact { id, name: name.into() }));
         }
         for (id, name) in [(SHOP_TENANT, "shop"), (LAB_TENANT, "lab"), (UNASSIGNED_TENANT, "stray")] {
             stream.add_tenant(id, name);
@@ -71,15 +73,16 @@ impl FakeUsageStream {
         self.lanes.borrow_mut().entry(origin).or_default().push(value.into());
     }
 
-    /// Appends a billing fact to the lane of region `eu`, which sinks read after the lane of `us`.
-    fn add_fact(&self, fact: Fact) {
-        self.fact_count.set(self.fact_count.get() + 1);
-        let fact = v1::BillingFact { number: self.fact_count.get(), at_ms: self.start_ms, fact: Some(fact) };
+    /// Appends a billing change record to the lane of region `eu`, which sinks read after the lane of `us`.
+    fn add_billing_fact(&self, fact: Fact) {
+        self.billing_fact_count.set(self.billing_fact_count.get() + 1);
+        let fact =
+            v1::BillingFact { number: self.billing_fact_count.get(), at_ms: self.start_ms, fact: Some(fact) };
         self.push(EU, Frame::Facts(v1::BillingFacts { facts: vec![fact] }));
     }
 
     pub fn add_tenant(&self, id: u32, name: &str) {
-        self.add_fact(Fact::Tenant(v1::TenantFact { id, name: name.into(), deleted: false }));
+        self.add_billing_fact(Fact::Tenant(v1::TenantFact { id, name: name.into(), deleted: false }));
     }
 
     pub fn set_acme_labels(&self, labels: &[(&str, &str)]) {
@@ -100,14 +103,14 @@ impl FakeUsageStream {
             tenants,
             ..Default::default()
         };
-        self.add_fact(Fact::Organisation(acme));
+        self.add_billing_fact(Fact::Organisation(acme));
     }
 
     /// Creates the organisation `newcomer`, which owns the previously unassigned tenant `stray`.
     pub fn add_tenant_to_organisation(&self) {
         let labels =
             ["stripe-customer", "lago-subscription"].map(|key| (key.to_owned(), "newcomer".to_owned()));
-        self.add_fact(Fact::Organisation(v1::Organisation {
+        self.add_billing_fact(Fact::Organisation(v1::Organisation {
             name: "newcomer".into(),
             id: 2,
             labels: labels.into(),
@@ -120,15 +123,16 @@ impl FakeUsageStream {
         }));
     }
 
-    /// Appends a gateway report with each tenant's egress bytes in `window`.
-    pub fn report_egress(&self, origin: Origin, window_index: u64, rows: &[(u32, u64)]) {
+    /// Appends a gateway usage report with each tenant's egress bytes in the usage window `window_index`.
+    pub fn report_egress(&self, origin: Origin, window_index: u64, egress_by_tenant: &[(u32, u64)]) {
         let report_number = *self
             .report_counts
             .borrow_mut()
             .entry(origin)
             .and_modify(|report_number| *report_number += 1)
             .or_insert(1);
-        let row = |&(tenant, egress_bytes)| v1::CountedRow { tenant, egress_bytes, ..Default::default() };
+        let to_counted_row =
+            |&(tenant, egress_bytes)| v1::CountedRow { tenant, egress_bytes, ..Default::default() };
         let window_ms = self.start_ms + window_index * USAGE_WINDOW_MS;
         let counts = v1::NodeCounts {
             node: origin.region.0.into(),
@@ -137,7 +141,7 @@ impl FakeUsageStream {
             window_ms,
             at_ms: window_ms + USAGE_WINDOW_MS,
             through_ms: window_ms + USAGE_WINDOW_MS,
-            rows: rows.iter().map(row).collect(),
+            rows: egress_by_tenant.iter().map(to_counted_row).collect(),
             ..Default::default()
         };
         self.push(origin, Frame::Counts(counts));
@@ -155,8 +159,8 @@ impl FakeUsageStream {
         self.push(origin, Frame::Seal(seal));
     }
 
-    pub fn add_window(&self, origin: Origin, window_index: u64, rows: &[(u32, u64)]) {
-        self.report_egress(origin, window_index, rows);
+    pub fn add_window(&self, origin: Origin, window_index: u64, egress_by_tenant: &[(u32, u64)]) {
+        self.report_egress(origin, window_index, egress_by_tenant);
         self.seal_windows_before(origin, window_index + 1);
     }
 
@@ -169,7 +173,7 @@ impl FakeUsageStream {
             amount: total.into(),
             ..Default::default()
         };
-        self.add_fact(Fact::Invoice(v1::Invoice {
+        self.add_billing_fact(Fact::Invoice(v1::Invoice {
             number: number.into(),
             kind: kind.into(),
             organisation: "acme".into(),
@@ -184,8 +188,8 @@ impl FakeUsageStream {
         }));
     }
 
-    /// Adds four window records, an adjustment, an invoice and a credit note. Of the egress, 1,527 bytes belong to acme
-    /// and 1 to no organisation.
+    /// Adds four usage records, an adjustment, an invoice and a credit note. Of the egress, 1,527 bytes belong to the
+    /// organisation `acme` and 1 byte to no organisation.
     pub fn with_sample_records(self) -> Self {
         self.add_window(US, 0, &[(SHOP_TENANT, 1000), (LAB_TENANT, 20), (UNASSIGNED_TENANT, 1)]);
         self.add_window(EU, 0, &[(SHOP_TENANT, 500)]);

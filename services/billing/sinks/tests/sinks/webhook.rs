@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meridian_sinks::{SinkEvent, UsageSource as _};
-use meridian_tls::{Audience, Authority, ServerTls, Subject, Validity};
+use meridian_tls::{CertificateAuthority, CertificateSubject, ListenerAudience, ServerTls, Validity};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -29,21 +29,21 @@ async fn delivers_signed_windows_adjustments_and_invoices() {
         (start_webhook("").await, FakeUsageStream::new().with_sample_records());
     stream.report_egress(US, 1, &[(SHOP_TENANT, 99)]);
     fixture.run_once(&stream).await;
-    let accepted = webhook.state().accepted_events.clone();
-    let time = |ms: u64| jiff::Timestamp::from_millisecond(ms as i64).unwrap().to_string();
+    let accepted_events = webhook.state().accepted_events.clone();
+    let format_time = |ms: u64| jiff::Timestamp::from_millisecond(ms as i64).unwrap().to_string();
     let id = format!("5f0c1d2e-window-1-{}-11-egress", stream.start_ms);
     let expected = json!({
         "specversion": "1.0", "id": id, "source": format!("urn:uuid:{CLUSTER_UUID}"), "type": "meridian.usage.sealed",
-        "subject": "shop", "time": time(stream.start_ms), "datacontenttype": "application/json",
+        "subject": "shop", "time": format_time(stream.start_ms), "datacontenttype": "application/json",
         "data": {
             "organisation": "acme", "organisation_id": 1, "tenant": "shop", "tenant_id": 11, "region": "us",
             "labels": { "project": "shop", "team": "web", "stripe-customer": "cus_a&b=c d", "lago-subscription": "sub_acme" },
             "meter": "egress", "unit": "bytes", "quantity": "1000",
-            "window_start": time(stream.start_ms), "window_end": time(stream.start_ms + USAGE_WINDOW_MS),
+            "window_start": format_time(stream.start_ms), "window_end": format_time(stream.start_ms + USAGE_WINDOW_MS),
         },
     });
-    assert_eq!(accepted[&id], expected);
-    let data_of = |kind: &str| &accepted.values().find(|event| event["type"] == kind).unwrap()["data"];
+    assert_eq!(accepted_events[&id], expected);
+    let data_of = |kind: &str| &accepted_events.values().find(|event| event["type"] == kind).unwrap()["data"];
     let adjustment = data_of("meridian.usage.adjusted");
     assert_eq!([&adjustment["quantity"], &adjustment["reason"]], ["7", "late"]);
     let invoice = data_of("meridian.invoice.sealed");
@@ -53,7 +53,7 @@ async fn delivers_signed_windows_adjustments_and_invoices() {
     );
     assert_eq!(data_of("meridian.credit_note.sealed")["total"], "-0.10");
     assert_eq!(
-        (accepted.len(), webhook.sum_field(QUANTITY_POINTER)),
+        (accepted_events.len(), webhook.sum_field(QUANTITY_POINTER)),
         (7, 1528),
         "nothing of the open window"
     );
@@ -69,7 +69,7 @@ async fn delivers_signed_windows_adjustments_and_invoices() {
     fixture.delete_state();
     fixture.run_once(&stream).await;
     assert_eq!(
-        (webhook.accepted_count(), webhook.state().accepted_events == accepted),
+        (webhook.accepted_count(), webhook.state().accepted_events == accepted_events),
         (7, true),
         "each run comes to the same ids"
     );
@@ -83,7 +83,7 @@ async fn day_long_outage_blocks_no_other_sink_and_loses_nothing() {
         &(sink_toml("webhook", &webhook.url, "") + &sink_toml("openmeter", &openmeter.url, "")),
     );
     let stream = FakeUsageStream::new();
-    // The webhook goes down after one record, so in the middle of a usage frame that yields two.
+    // Take the webhook down after one record. Each usage frame yields two records, so the outage starts mid-frame.
     webhook.state().outage_after_events = Some(1);
     let outage_scenario = async {
         for hour in 0..24 {
@@ -136,10 +136,10 @@ async fn sink_survives_cluster_outage_and_waits_for_tenant_name() {
 #[tokio::test]
 async fn backoff_grows_and_honours_retry_after() {
     let in_ten_minutes = jiff::Timestamp::now() + Duration::from_secs(600);
-    let date =
+    let retry_after_date =
         jiff::fmt::rfc2822::DateTimePrinter::new().timestamp_to_rfc9110_string(&in_ten_minutes).unwrap();
     for (retry_after, expected_secs) in
-        [("120", 120..121), (&date, 400..601), ("18446744073709551615", 3600..3601)]
+        [("120", 120..121), (&retry_after_date, 400..601), ("18446744073709551615", 3600..3601)]
     {
         let ((webhook, fixture), stream) =
             (start_webhook("").await, FakeUsageStream::new().with_sample_records());
@@ -180,12 +180,13 @@ async fn rejected_records_are_set_aside_and_retried_by_next_run() {
             fixture.event_log()
         );
         // Append a partial line, as a crash would leave.
-        let file = fixture.status().refused_file;
-        std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + "{\"id\":\"5f").unwrap();
+        let rejected_file = fixture.status().refused_file;
+        std::fs::write(&rejected_file, std::fs::read_to_string(&rejected_file).unwrap() + "{\"id\":\"5f")
+            .unwrap();
         webhook.state().rejected_text = None;
         fixture.run_once(&stream).await;
         assert_eq!(
-            (webhook.sum_field(QUANTITY_POINTER), fixture.status().set_aside, file.exists()),
+            (webhook.sum_field(QUANTITY_POINTER), fixture.status().set_aside, rejected_file.exists()),
             (221, 0, false)
         );
         assert_eq!(webhook.state().duplicate_count, 0);
@@ -214,12 +215,13 @@ async fn https_needs_a_certificate_that_is_trusted() {
         (start_webhook("").await, FakeUsageStream::new().with_sample_records());
     let validity = Validity::lasting(Duration::from_secs(3600));
     let [authority, other_authority] =
-        ["a.test", "b.test"].map(|domain| Authority::new(domain, validity).unwrap());
+        ["a.test", "b.test"].map(|domain| CertificateAuthority::new(domain, validity).unwrap());
     fixture.write_file("ca.crt", &authority.certificate_and_key().certificate);
     fixture.write_file("other.crt", &other_authority.certificate_and_key().certificate);
-    let server_certificate = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
+    let server_certificate =
+        authority.issue(&CertificateSubject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
     let tls = ServerTls::read(
-        Audience::Operators,
+        ListenerAudience::Operators,
         server_certificate.write(fixture.dir.path(), "hook").unwrap(),
         false,
     )

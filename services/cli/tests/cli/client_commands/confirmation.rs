@@ -10,7 +10,7 @@ use super::{RunningCommand, exit_code, meridian_command, run_against, stdout_jso
 fn skips_prompt_without_terminal_but_honours_piped_no() {
     let server = FakeServer::start(22, 1);
     let endpoint = server.endpoint();
-    let delete = |input: Option<&str>, options: &[&str]| {
+    let run_delete = |input: Option<&str>, options: &[&str]| {
         assert_eq!(exit_code(&run_against(&server, &["stream", "create", "t"])), 0);
         let args = ["stream", "delete", "t", "--endpoint", &endpoint];
         let mut command = meridian_command(&[&args[..], options].concat());
@@ -28,11 +28,11 @@ fn skips_prompt_without_terminal_but_honours_piped_no() {
         let still_exists = server.bus.snapshot("t").is_ok();
         (exit_code(&output), still_exists)
     };
-    assert_eq!(delete(Some("n\n"), &[]), (2, true));
-    assert_eq!(delete(Some("No\n"), &[]), (2, true));
-    assert_eq!(delete(Some("n\n"), &["--yes"]), (0, false));
-    assert_eq!(delete(Some("y\n"), &[]), (0, false));
-    assert_eq!(delete(None, &[]), (0, false));
+    assert_eq!(run_delete(Some("n\n"), &[]), (2, true));
+    assert_eq!(run_delete(Some("No\n"), &[]), (2, true));
+    assert_eq!(run_delete(Some("n\n"), &["--yes"]), (0, false));
+    assert_eq!(run_delete(Some("y\n"), &[]), (0, false));
+    assert_eq!(run_delete(None, &[]), (0, false));
     // The command must not consume input that is meant for a shell loop.
     for stream in ["one", "two"] {
         assert_eq!(exit_code(&run_against(&server, &["stream", "create", stream])), 0);
@@ -43,7 +43,7 @@ fn skips_prompt_without_terminal_but_honours_piped_no() {
         Command::new("sh").args(["-c", script, env!("CARGO_BIN_EXE_meridian"), &endpoint]).output();
     assert!(loop_output.unwrap().status.success());
     let streams = stdout_json(&run_against(&server, &["stream", "list", "--json"]));
-    let remaining: Vec<&str> =
+    let remaining_streams: Vec<&str> =
         streams.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();
-    assert_eq!(remaining, ["s"]);
+    assert_eq!(remaining_streams, ["s"]);
 }

@@ -21,13 +21,13 @@ fn list_and_show_follow_effective_context() {
     }
     assert!(stdout(&run("context list", None)).contains("* prod"));
     assert!(stdout(&run("context show", None)).contains("https://prod.example:7401"));
-    let lab = Some(("MERIDIAN_CONTEXT", "lab"));
-    let listed = run("context list", lab);
+    let lab_context_env = Some(("MERIDIAN_CONTEXT", "lab"));
+    let list_output = run("context list", lab_context_env);
     assert!(
-        stdout(&listed).contains("* lab") && stderr(&listed).contains("MERIDIAN_CONTEXT"),
+        stdout(&list_output).contains("* lab") && stderr(&list_output).contains("MERIDIAN_CONTEXT"),
         "{}",
-        stdout(&listed)
+        stdout(&list_output)
     );
-    assert!(stdout(&run("context show", lab)).contains("https://lab.example:7401"));
+    assert!(stdout(&run("context show", lab_context_env)).contains("https://lab.example:7401"));
     assert!(!stdout(&run("context list", Some(("MERIDIAN_ENDPOINT", "a:1")))).contains('*'));
 }

@@ -47,7 +47,7 @@ fn top_prints_a_single_page_for_pipes() {
     assert_eq!(exit_code(&page), 0, "{}", stderr(&page));
     let text = stdout(&page);
     assert!(text.contains("7 events, 70 B, 0.7 s old") && !text.contains('\x1b'), "{text}");
-    assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+    assert!(text.lines().all(|shell_command| shell_command.chars().count() <= 80), "{text}");
     server.control.lock().placement.is_old_version = true;
     let old_node_output = run_against(&server, &["top", "--once"]);
     assert!(stdout(&old_node_output).contains("7 events, 70 B"), "{}", stderr(&old_node_output));
@@ -55,17 +55,17 @@ fn top_prints_a_single_page_for_pipes() {
 
 /// Runs `top` in a pseudo-terminal and presses `key` once a page is drawn. Returns the exit code, the output and
 /// whether the terminal settings were restored. `None` if `script` is not installed.
-fn run_top_in_terminal(key: u8, variables: &str) -> Option<(String, String, bool)> {
+fn run_top_in_terminal(key_press: u8, env_assignments: &str) -> Option<(String, String, bool)> {
     let server = FakeServer::start(63, 1);
     let meridian = env!("CARGO_BIN_EXE_meridian");
     // Trap INT, because Ctrl-C reaches the shell too.
-    let line = format!(
-        "trap : INT; stty cols 80 rows 24; before=$(stty -g); {variables} {meridian} top --endpoint {}; code=$?; \
+    let shell_command = format!(
+        "trap : INT; stty cols 80 rows 24; before=$(stty -g); {env_assignments} {meridian} top --endpoint {}; code=$?; \
          [ \"$before\" = \"$(stty -g)\" ] && echo as-before; echo exit-$code",
         server.endpoint()
     );
     let mut script = Command::new("script");
-    script.args(["-qfec", &line, "/dev/null"]).env("SHELL", "/bin/sh").env("TERM", "xterm");
+    script.args(["-qfec", &shell_command, "/dev/null"]).env("SHELL", "/bin/sh").env("TERM", "xterm");
     script.env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR")).env_remove("NO_COLOR");
     let mut terminal =
         script.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
@@ -78,25 +78,26 @@ fn run_top_in_terminal(key: u8, variables: &str) -> Option<(String, String, bool
         }
         output.extend_from_slice(&chunk[..bytes_read]);
         if !is_pressed && String::from_utf8_lossy(&output).contains("7 events, 70 B") {
-            keys.write_all(&[key]).unwrap();
+            keys.write_all(&[key_press]).unwrap();
             is_pressed = true;
         }
     }
     assert!(terminal.wait().unwrap().success());
     let output = String::from_utf8(output).unwrap();
     let (page, text_after_exit) = output.rsplit_once("\x1b[?1049l").unwrap_or_else(|| panic!("{output}"));
-    let code = text_after_exit.split("exit-").nth(1).unwrap_or_else(|| panic!("{output}")).trim().to_owned();
-    Some((code, page.to_owned(), text_after_exit.contains("as-before")))
+    let exit_code_text =
+        text_after_exit.split("exit-").nth(1).unwrap_or_else(|| panic!("{output}")).trim().to_owned();
+    Some((exit_code_text, page.to_owned(), text_after_exit.contains("as-before")))
 }
 
 #[test]
 fn top_restores_terminal() {
-    for (key, expected_code) in [(b'q', "0"), (3, "130")] {
-        let Some((code, page, is_restored)) = run_top_in_terminal(key, "") else {
+    for (key_press, expected_code) in [(b'q', "0"), (3, "130")] {
+        let Some((exit_code_text, page, is_restored)) = run_top_in_terminal(key_press, "") else {
             writeln!(std::io::stderr(), "SKIPPED: top_restores_terminal: no program `script`").ok();
             return;
         };
-        assert_eq!((code.as_str(), is_restored), (expected_code, true), "{page}");
+        assert_eq!((exit_code_text.as_str(), is_restored), (expected_code, true), "{page}");
         assert!(page.starts_with("\x1b[?1049h\x1b[?25l\x1b[H") && page.ends_with("\x1b[?25h"), "{page:?}");
         assert!(page.contains("\x1b[33m7 events, 70 B"), "{page:?}");
     }

@@ -50,10 +50,10 @@ fn reports_command_outcomes_even_after_ctrl_c() {
         stderr(&output)
     );
 
-    let busy = GiveBack { delay_ms: None, reason: "too much to do".into(), untried: false };
+    let busy_retry = GiveBack { delay_ms: None, reason: "too much to do".into(), untried: false };
     for (value, outcome) in [
         ("good", Outcome::Done(true)),
-        ("busy", Outcome::GiveBack(busy)),
+        ("busy", Outcome::GiveBack(busy_retry)),
         ("bad", Outcome::Reject("exit status: 65".into())),
         ("slow", Outcome::Done(true)),
     ] {

@@ -11,14 +11,14 @@ use super::{meridian_command, path_str, run, stderr, stdout};
 fn completes_matching_names() {
     let server = FakeServer::start(19, 1);
     let endpoint = server.endpoint();
-    let completions = |line: &[&str]| {
+    let complete_line = |line: &[&str]| {
         let mut shell = meridian_command(&[&["--", "meridian"][..], line].concat());
         stdout(&shell.env("MERIDIAN_COMPLETE", "fish").output().unwrap())
     };
-    assert_eq!(completions(&["consume", "--endpoint", &endpoint, "s"]), "s\n");
-    assert_eq!(completions(&["consume", "--endpoint", &endpoint, "--region", "u"]), "us\n");
-    assert!(completions(&["node", "drain", "--endpoint", &endpoint, "1"]).starts_with("1\tregion us"));
-    assert!(completions(&["str"]).starts_with("stream\t"));
+    assert_eq!(complete_line(&["consume", "--endpoint", &endpoint, "s"]), "s\n");
+    assert_eq!(complete_line(&["consume", "--endpoint", &endpoint, "--region", "u"]), "us\n");
+    assert!(complete_line(&["node", "drain", "--endpoint", &endpoint, "1"]).starts_with("1\tregion us"));
+    assert!(complete_line(&["str"]).starts_with("stream\t"));
     for shell in ["bash", "zsh", "fish"] {
         let script = run(&["completions", shell]);
         assert!(stdout(&script).contains("MERIDIAN_COMPLETE"), "{shell}: {}", stderr(&script));
@@ -35,7 +35,7 @@ fn bash_completions(line: &str) -> Option<String> {
             _ => pieces.last_mut().unwrap().push(character),
         }
     }
-    // Directly after `:` or `=`, that character is the last word and the current word is empty.
+    // Mimic bash: directly after `:` or `=`, that separator is the last word and the word being completed is empty.
     let current_word = pieces.last().unwrap().clone();
     let is_new_word = line.ends_with(' ');
     let last_piece = pieces.pop().unwrap();

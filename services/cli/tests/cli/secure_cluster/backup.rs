@@ -12,9 +12,9 @@ use super::{DevCluster, TestUser};
 /// A stream's events in order, by partition and origin, without the fields that a restore does not preserve.
 type EventsByLane = BTreeMap<(u64, String), Vec<Value>>;
 
-pub(super) fn read_events(user: &TestUser, stream: &str, target: &str) -> EventsByLane {
+pub(super) fn read_events(user: &TestUser, stream: &str, target_args: &str) -> EventsByLane {
     let mut events = EventsByLane::new();
-    for line in user.run_ok(&format!("consume {stream} --json --until-latest {target}")).lines() {
+    for line in user.run_ok(&format!("consume {stream} --json --until-latest {target_args}")).lines() {
         let mut event: Value = serde_json::from_str(line).unwrap();
         let event = event.as_object_mut().unwrap();
         event.remove("offset");
@@ -28,22 +28,23 @@ pub(super) fn read_events(user: &TestUser, stream: &str, target: &str) -> Events
 
 /// Asserts that each region's events were restored in order, and nothing else.
 pub(super) fn assert_restored(original_events: &EventsByLane, restored_events: &EventsByLane) {
-    let count = |events: &EventsByLane| events.values().map(Vec::len).sum::<usize>();
-    assert!(count(original_events) > 0);
-    assert_eq!(count(original_events), count(restored_events));
+    let count_events = |events: &EventsByLane| events.values().map(Vec::len).sum::<usize>();
+    assert!(count_events(original_events) > 0);
+    assert_eq!(count_events(original_events), count_events(restored_events));
     for ((partition, _), events) in original_events {
         let restored = restored_events
             .iter()
             .filter(|((other_partition, _), _)| other_partition == partition)
             .flat_map(|(_, events)| events);
-        let matching: Vec<&Value> = restored.filter(|event| events.contains(event)).collect();
-        assert_eq!(matching, events.iter().collect::<Vec<_>>(), "partition {partition}");
+        let matching_events: Vec<&Value> = restored.filter(|event| events.contains(event)).collect();
+        assert_eq!(matching_events, events.iter().collect::<Vec<_>>(), "partition {partition}");
     }
 }
 
-pub(super) fn publish(user: &TestUser, stream: &str, numbers: std::ops::Range<u32>, target: &str) {
+pub(super) fn publish(user: &TestUser, stream: &str, numbers: std::ops::Range<u32>, target_args: &str) {
     let lines = numbers.map(|n| {
-        let value = if n % 7 == 0 { "null".to_owned() } else { format!("{{\"n\":{n},\"at\":\"{target}\"}}") };
+        let value =
+            if n % 7 == 0 { "null".to_owned() } else { format!("{{\"n\":{n},\"at\":\"{target_args}\"}}") };
         let header = format!("{{\"name\":\"h\",\"value\":\"{n}\"}}");
         format!(
             "{{\"key\":\"{}\",\"value\":{value},\"timestamp\":{},\"headers\":[{header}]}}\n",
@@ -54,7 +55,7 @@ pub(super) fn publish(user: &TestUser, stream: &str, numbers: std::ops::Range<u3
     let file = user.0.path().join("events.ndjson");
     std::fs::write(&file, lines.collect::<String>()).unwrap();
     user.run_ok(&format!(
-        "publish {stream} --with-metadata --file events.ndjson --batch-bytes 1KiB {target}"
+        "publish {stream} --with-metadata --file events.ndjson --batch-bytes 1KiB {target_args}"
     ));
 }
 
@@ -76,42 +77,45 @@ fn incremental_backup_verifies_and_restores() {
     let (dir, backups) = (user.0.path().join("data"), user.0.path().join("backups"));
     let dev = DevCluster::start(&user, &dir, " --secure");
     let cluster = format!("--cluster {}", dir.join("cluster.json").display());
-    let (us, eu) = (format!("{cluster} --region us"), format!("{cluster} --region eu"));
+    let (us_target_args, eu) = (format!("{cluster} --region us"), format!("{cluster} --region eu"));
     user.run_ok(&format!("tenant create shop {cluster}"));
     user.run_ok(&format!("service-account create billing --description bills {cluster}"));
     user.run_ok(&format!("grant create service:billing publisher shop/* {cluster}"));
     user.run_ok(&format!("stream create orders --partitions 3 --label team=a {cluster}"));
     user.run_ok(&format!("stream create carts --partitions 1 --tenant shop {cluster}"));
-    publish(&user, "orders", 0..300, &us);
+    publish(&user, "orders", 0..300, &us_target_args);
     publish(&user, "orders", 300..500, &eu);
-    publish(&user, "carts", 0..20, &format!("{us} --tenant shop"));
+    publish(&user, "carts", 0..20, &format!("{us_target_args} --tenant shop"));
     user.run_ok(&format!("verify orders --wait 30s {cluster}"));
 
-    let create = |target: &str| parse_json(&user.run_ok(&format!("backup create backups --json {target}")));
-    let first_backup = create(&us);
+    let create_backup =
+        |target_args: &str| parse_json(&user.run_ok(&format!("backup create backups --json {target_args}")));
+    let first_backup = create_backup(&us_target_args);
     assert_eq!(
         (&first_backup["backup"], &first_backup["streams"], &first_backup["new_events"]),
         (&1.into(), &2.into(), &520.into())
     );
-    let verify = format!("backup verify backups --json --against-cluster {eu}");
-    let verify_report = parse_json(&user.run_ok(&verify));
+    let verify_command = format!("backup verify backups --json --against-cluster {eu}");
+    let verify_report = parse_json(&user.run_ok(&verify_command));
     assert_eq!((&verify_report["whole"], &verify_report["same_in_cluster"]), (&true.into(), &520.into()));
 
     // A principal that can only consume backs up the events, and the output lists what is missing.
     user.run_ok(&format!("grant create service:billing consumer cluster {cluster}"));
     user.run_ok(&format!("api-key create service:billing --file billing.key {cluster}"));
-    let limited_backup =
-        parse_json(&user.run_ok(&format!("backup create theirs --json --api-key-file billing.key {us}")));
+    let limited_backup = parse_json(
+        &user.run_ok(&format!("backup create theirs --json --api-key-file billing.key {us_target_args}")),
+    );
     assert_eq!(limited_backup["events"], 520);
     assert!(
         limited_backup["lacking"][0].as_str().unwrap().contains("only a cluster owner"),
         "{limited_backup}"
     );
 
-    // Pruning keeps the streams that the API key can no longer read, but the new backup is reported as incomplete.
+    // Once the API key loses access to a stream, the new backup is reported as incomplete, and pruning keeps that
+    // stream's earlier data.
     user.run_ok(&format!("grant delete service:billing consumer cluster {cluster}"));
     user.run_ok(&format!("grant create service:billing consumer shop/* {cluster}"));
-    let error = user.run_err(&format!("backup create theirs --api-key-file billing.key {us}"));
+    let error = user.run_err(&format!("backup create theirs --api-key-file billing.key {us_target_args}"));
     assert!(
         error.contains("default/orders: events since backup 1") && error.contains("cannot back up 1 stream"),
         "{error}"
@@ -123,11 +127,11 @@ fn incremental_backup_verifies_and_restores() {
         (&2.into(), &2.into(), &520.into())
     );
 
-    // Only new events are stored, whichever region they are read from.
-    let (initial_packs, orders) = (list_packs(&backups), read_events(&user, "orders", &us));
+    // An incremental backup stores only new events, even if it reads from a different region.
+    let (initial_packs, orders) = (list_packs(&backups), read_events(&user, "orders", &us_target_args));
     publish(&user, "orders", 500..600, &eu);
     user.run_ok(&format!("verify orders --wait 30s {cluster}"));
-    let second_backup = create(&eu);
+    let second_backup = create_backup(&eu);
     assert_eq!(
         (&second_backup["backup"], &second_backup["events"], &second_backup["new_events"]),
         (&2.into(), &620.into(), &100.into())
@@ -138,7 +142,7 @@ fn incremental_backup_verifies_and_restores() {
     // Simulate a backup that was killed before it finished. The next one reuses the stored data.
     std::fs::remove_file(backups.join("backups/00000002.json")).unwrap();
     assert_eq!(parse_json(&user.run_ok("backup verify backups --json"))["events"], 520);
-    let resumed_backup = create(&us);
+    let resumed_backup = create_backup(&us_target_args);
     assert_eq!(
         (&resumed_backup["backup"], &resumed_backup["events"], &resumed_backup["new_events"]),
         (&2.into(), &620.into(), &0.into())
@@ -146,31 +150,34 @@ fn incremental_backup_verifies_and_restores() {
     assert_eq!(list_packs(&backups).len(), initial_packs.len() + 1);
 
     // Restore backup 1 under another stream name, then restore the latest backup to add the remaining events.
-    let all_events = read_events(&user, "orders", &us);
-    let restore = format!("backup restore backups --stream orders --as again --json {us}");
-    let restored = parse_json(&user.run_ok(&format!("{restore} --backup 1")));
+    let all_events = read_events(&user, "orders", &us_target_args);
+    let restore_command =
+        format!("backup restore backups --stream orders --as again --json {us_target_args}");
+    let restored = parse_json(&user.run_ok(&format!("{restore_command} --backup 1")));
     assert_eq!(restored["published"], 500);
-    assert_restored(&orders, &read_events(&user, "again", &us));
-    let restore_plan = parse_json(&user.run_ok(&format!("{restore} --dry-run")));
+    assert_restored(&orders, &read_events(&user, "again", &us_target_args));
+    let restore_plan = parse_json(&user.run_ok(&format!("{restore_command} --dry-run")));
     assert_eq!(restore_plan["streams"][0]["what"], "goes on after 500 events");
-    assert_eq!(parse_json(&user.run_ok(&restore))["published"], 100);
-    assert_restored(&all_events, &read_events(&user, "again", &us));
-    assert_eq!(parse_json(&user.run_ok(&restore))["published"], 0);
+    assert_eq!(parse_json(&user.run_ok(&restore_command))["published"], 100);
+    assert_restored(&all_events, &read_events(&user, "again", &us_target_args));
+    assert_eq!(parse_json(&user.run_ok(&restore_command))["published"], 0);
 
     // A restore never writes into a stream that has other events.
-    let message = user.run_err(&format!("backup restore backups {us}"));
+    let message = user.run_err(&format!("backup restore backups {us_target_args}"));
     assert!(
         message.contains("nothing was changed")
             && message.contains("default/orders: the stream is not empty: it has events"),
         "{message}"
     );
-    publish(&user, "again", 0..1, &us);
-    assert!(user.run_err(&restore).contains("default/again: the stream already contains other events"));
+    publish(&user, "again", 0..1, &us_target_args);
+    assert!(
+        user.run_err(&restore_command).contains("default/again: the stream already contains other events")
+    );
 
     // `--missing-only` skips existing streams and restores the rest.
-    user.run_ok(&format!("stream delete carts --tenant shop --yes {us}"));
+    user.run_ok(&format!("stream delete carts --tenant shop --yes {us_target_args}"));
     let missing_only_summary =
-        parse_json(&user.run_ok(&format!("backup restore backups --missing-only --json {us}")));
+        parse_json(&user.run_ok(&format!("backup restore backups --missing-only --json {us_target_args}")));
     assert_eq!(
         (&missing_only_summary["streams"], &missing_only_summary["published"]),
         (&1.into(), &20.into()),
@@ -179,19 +186,23 @@ fn incremental_backup_verifies_and_restores() {
     assert_eq!(missing_only_summary["passed_by"][0]["stream"], "default/orders");
 
     // A stream that was emptied by mistake is filled again.
-    user.run_ok(&format!("stream trim again --before now --yes {us}"));
+    user.run_ok(&format!("stream trim again --before now --yes {us_target_args}"));
     let deadline = Instant::now() + Duration::from_secs(60);
-    while [&us, &eu].iter().any(|target| !read_events(&user, "again", target).is_empty()) {
+    while [&us_target_args, &eu]
+        .iter()
+        .any(|target_args| !read_events(&user, "again", target_args).is_empty())
+    {
         assert!(Instant::now() < deadline, "its events do not go");
         std::thread::sleep(Duration::from_millis(500));
     }
-    // Events deleted before a location's first backup are not reported as missing by the second.
-    let create_later_backup = || parse_json(&user.run_ok(&format!("backup create later --json {us}")));
+    // If events were deleted before the first backup to a location, the second backup does not report them as missing.
+    let create_later_backup =
+        || parse_json(&user.run_ok(&format!("backup create later --json {us_target_args}")));
     create_later_backup();
     let second_backup = create_later_backup();
     assert!(second_backup["lacking"].as_array().unwrap().is_empty(), "{second_backup}");
-    assert_eq!(parse_json(&user.run_ok(&restore))["published"], 600);
-    assert_eq!(parse_json(&user.run_ok(&restore))["published"], 0, "it is as in the backup");
+    assert_eq!(parse_json(&user.run_ok(&restore_command))["published"], 600);
+    assert_eq!(parse_json(&user.run_ok(&restore_command))["published"], 0, "it is as in the backup");
 
     // Verification detects a flipped bit.
     let mut bytes = std::fs::read(&initial_packs[0]).unwrap();
@@ -204,20 +215,25 @@ fn incremental_backup_verifies_and_restores() {
     user.run_ok("backup verify backups");
 
     // Reject a directory that is not a backup location.
-    let message = user.run_err(&format!("backup create data {us}"));
+    let message = user.run_err(&format!("backup create data {us_target_args}"));
     assert!(message.contains("it already contains other files, such as"), "{message}");
     assert!(user.run_err("backup verify data").contains("contains no backups"));
 
     // Pruning deletes old backups and, after a full backup, their data too.
-    user.run_ok(&format!("stream delete again --yes {us}"));
-    let prune = |options: &str| {
+    user.run_ok(&format!("stream delete again --yes {us_target_args}"));
+    let run_prune = |options: &str| {
         parse_json(&user.run_ok(&format!("backup prune backups --keep-last 1 --json {options}")))
     };
-    let plan = prune("--dry-run");
-    assert_eq!((&plan["backups"][0]["kept"], &plan["bytes"]), (&false.into(), &0.into()), "{plan}");
-    let full_backup = parse_json(&user.run_ok(&format!("backup create backups --full --json {us}")));
+    let prune_plan = run_prune("--dry-run");
+    assert_eq!(
+        (&prune_plan["backups"][0]["kept"], &prune_plan["bytes"]),
+        (&false.into(), &0.into()),
+        "{prune_plan}"
+    );
+    let full_backup =
+        parse_json(&user.run_ok(&format!("backup create backups --full --json {us_target_args}")));
     assert_eq!((&full_backup["backup"], &full_backup["new_events"]), (&3.into(), &620.into()));
-    assert_eq!(prune("--yes")["removed"], true);
+    assert_eq!(run_prune("--yes")["removed"], true);
     assert!(initial_packs.iter().all(|pack| !pack.exists()));
     assert_eq!(parse_json(&user.run_ok("backup verify backups --json"))["events"], 620);
     assert!(
@@ -252,29 +268,31 @@ fn restores_large_event_after_size_limit_is_lowered() {
     let user = TestUser(TempDir::new().unwrap());
     let dir = user.0.path().join("data");
     let dev = DevCluster::start(&user, &dir, " --secure");
-    let us = format!("--cluster {} --region us", dir.join("cluster.json").display());
-    user.run_ok(&format!("stream create big --partitions 1 --label {LABEL}=5242880 {us}"));
+    let us_target_args = format!("--cluster {} --region us", dir.join("cluster.json").display());
+    user.run_ok(&format!("stream create big --partitions 1 --label {LABEL}=5242880 {us_target_args}"));
     let large_value = "x".repeat(3_000_000);
     std::fs::write(user.0.path().join("big.txt"), format!("a\n{large_value}\nb\n{large_value}\nc\n"))
         .unwrap();
-    user.run_ok(&format!("publish big --text --file big.txt {us}"));
-    let original_events = read_events(&user, "big", &us);
+    user.run_ok(&format!("publish big --text --file big.txt {us_target_args}"));
+    let original_events = read_events(&user, "big", &us_target_args);
 
     let lower_limit_option = format!("--label {LABEL}=2000000");
     for (name, change) in [("lowered", lower_limit_option), ("removed", format!("--remove-label {LABEL}"))] {
-        user.run_ok(&format!("stream update big {change} {us}"));
-        user.run_ok(&format!("backup create backups {us}"));
-        let restored =
-            parse_json(&user.run_ok(&format!("backup restore backups --stream big --as {name} --json {us}")));
+        user.run_ok(&format!("stream update big {change} {us_target_args}"));
+        user.run_ok(&format!("backup create backups {us_target_args}"));
+        let restored = parse_json(
+            &user.run_ok(&format!("backup restore backups --stream big --as {name} --json {us_target_args}")),
+        );
         assert_eq!(restored["published"], 5, "{restored}");
         assert!(
-            read_events(&user, name, &us).values().eq(original_events.values()),
+            read_events(&user, name, &us_target_args).values().eq(original_events.values()),
             "{name} has other events"
         );
-        let labels = |stream: &str| {
-            parse_json(&user.run_ok(&format!("stream get {stream} --json {us}")))["labels"].clone()
+        let labels_of = |stream: &str| {
+            parse_json(&user.run_ok(&format!("stream get {stream} --json {us_target_args}")))["labels"]
+                .clone()
         };
-        assert_eq!(labels(name), labels("big"));
+        assert_eq!(labels_of(name), labels_of("big"));
     }
     dev.stop();
 }

@@ -36,37 +36,37 @@ impl BillingFixture {
         Self { dev, user }
     }
 
-    fn with_cluster(line: &str) -> String {
-        format!("{line} --cluster data/cluster.json")
+    fn with_cluster(command_line: &str) -> String {
+        format!("{command_line} --cluster data/cluster.json")
     }
 
-    fn run_ok(&self, line: &str) -> String {
-        self.user.run_ok(&Self::with_cluster(line))
+    fn run_ok(&self, command_line: &str) -> String {
+        self.user.run_ok(&Self::with_cluster(command_line))
     }
 
-    fn run_json(&self, line: &str) -> Value {
-        parse_json(&self.run_ok(&format!("{line} --json")))
+    fn run_json(&self, command_line: &str) -> Value {
+        parse_json(&self.run_ok(&format!("{command_line} --json")))
     }
 
     /// Asserts that the command exits with `code` and that its stderr contains `expected`.
-    fn assert_exit(&self, line: &str, code: i32, expected: &str) {
-        let output = self.user.run(&Self::with_cluster(line));
+    fn assert_exit(&self, command_line: &str, code: i32, expected: &str) {
+        let output = self.user.run(&Self::with_cluster(command_line));
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
             output.status.code() == Some(code) && stderr.contains(expected),
-            "{line}: {}: {stderr}",
+            "{command_line}: {}: {stderr}",
             output.status
         );
     }
 
-    fn wait_for(&self, line: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    fn wait_for(&self, command_line: &str, condition: impl Fn(&Value) -> bool) -> Value {
         let deadline = Instant::now() + Duration::from_secs(120);
         loop {
-            let value = self.run_json(line);
+            let value = self.run_json(command_line);
             if condition(&value) {
                 return value;
             }
-            assert!(Instant::now() < deadline, "{line}: {value}");
+            assert!(Instant::now() < deadline, "{command_line}: {value}");
             std::thread::sleep(Duration::from_millis(200));
         }
     }
@@ -92,7 +92,7 @@ fn parse_digits(text: &Value) -> i64 {
 }
 
 #[test]
-fn an_invoice_is_sealed_replayed_explained_and_corrected() {
+fn seals_replays_explains_and_corrects_invoice() {
     let operator = BillingFixture::start();
     operator.assert_exit("usage", 3, "meridian billing start");
     operator.create_acme();
@@ -144,13 +144,13 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     operator.assert_exit("invoice preview acne", 3, "did you mean acme?");
     operator.assert_exit("invoice replay acme", 2, "is a draft");
     operator.assert_exit("invoice seal acme --month this", 3, "MONTH_OPEN");
-    let seal = "invoice seal acme --month this --early";
-    let sealed_invoice = &operator.run_json(seal)["sealed"][0];
+    let seal_command = "invoice seal acme --month this --early";
+    let sealed_invoice = &operator.run_json(seal_command)["sealed"][0];
     assert_eq!(
         [&sealed_invoice["number"], &sealed_invoice["total"]],
         [&json!("INV-000001"), &draft["total"]]
     );
-    assert_eq!(operator.run_json(seal)["sealed_before"], json!(["INV-000001"]));
+    assert_eq!(operator.run_json(seal_command)["sealed_before"], json!(["INV-000001"]));
 
     // Events published after sealing do not affect the replay.
     publish(&operator.user, "orders", 300..310, &BillingFixture::with_cluster("--tenant shop --region eu"));
@@ -189,10 +189,14 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     operator.run_ok("invoice show INV-000001 --out invoice.pdf");
     assert!(std::fs::read(operator.user.0.path().join("invoice.pdf")).unwrap().starts_with(b"%PDF-"));
     assert!(operator.run_ok("invoice show acme --format focus").contains("BilledCost"));
-    let credit = "invoice credit INV-000001 --line 1 --amount 0.50 --reason outage";
-    let note = operator.run_json(credit);
-    assert_eq!([&note["number"], &note["total"]], ["CN-000001", "-0.50"]);
-    assert_eq!(operator.run_json(credit)["number"], "CN-000001", "the same again gives nothing more back");
+    let credit_command = "invoice credit INV-000001 --line 1 --amount 0.50 --reason outage";
+    let credit_note = operator.run_json(credit_command);
+    assert_eq!([&credit_note["number"], &credit_note["total"]], ["CN-000001", "-0.50"]);
+    assert_eq!(
+        operator.run_json(credit_command)["number"],
+        "CN-000001",
+        "the same again gives nothing more back"
+    );
     assert_eq!(operator.run_json("invoice replay CN-000001")["same"], true);
     assert_eq!(operator.run_ok("invoice list acme --json").lines().count(), 2);
     assert_eq!(operator.run_json("billing reconcile")["alarms"], 0);
@@ -223,7 +227,7 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
         0,
         "commitments and credits carry over",
     );
-    assert_eq!(new_operator.run_json(seal)["sealed"][0]["number"], "INV-000002");
+    assert_eq!(new_operator.run_json(seal_command)["sealed"][0]["number"], "INV-000002");
     assert_eq!(new_operator.run_json("invoice replay INV-000002")["same"], true);
 }
 
@@ -274,8 +278,8 @@ fn billing_settings_are_updated_exported_and_restored() {
     operator.dev.stop();
 
     let new_operator = BillingFixture::start();
-    let restore = format!("backup restore {backups} --region us");
-    new_operator.assert_exit(&restore, 0, "restarts at INV-000001");
+    let restore_command = format!("backup restore {backups} --region us");
+    new_operator.assert_exit(&restore_command, 0, "restarts at INV-000001");
     let restored_organisation = new_operator.run_json("org describe acme");
     for field in ["display_name", "owners", "labels", "tenants", "rate_card"] {
         assert_eq!(restored_organisation[field], acme[field], "{field}");
@@ -286,12 +290,12 @@ fn billing_settings_are_updated_exported_and_restored() {
     assert_eq!(new_operator.run_json("billing status")["window_ms"], 1000);
     // A restore leaves existing quotas unchanged.
     new_operator.run_ok("quota set --tenant shop --streams 5");
-    assert_eq!(new_operator.run_json(&restore)["terms"]["quotas"], 0);
+    assert_eq!(new_operator.run_json(&restore_command)["terms"]["quotas"], 0);
     assert_eq!(new_operator.run_json("quota list")["limits"]["streams"], 5);
 }
 
 #[test]
-fn a_rate_card_is_checked_without_a_cluster() {
+fn checks_rate_card_without_cluster() {
     let user = TestUser(TempDir::new().unwrap());
     std::fs::write(
         user.0.path().join("list.toml"),

@@ -29,20 +29,20 @@ impl MemberProcess {
     pub fn events(&self) -> Vec<(u64, bool)> {
         let text = std::fs::read_to_string(&self.stdout_path).unwrap();
         let complete_lines = text.rsplit_once('\n').map_or("", |(complete_lines, _)| complete_lines);
-        let event = |line: &str| {
+        let parse_event = |line: &str| {
             let row = parse_json(line);
             (
                 parse_json(row["value"].as_str().unwrap())["n"].as_u64().unwrap(),
                 row["may_be_repeated"] == true,
             )
         };
-        complete_lines.lines().map(event).collect()
+        complete_lines.lines().map(parse_event).collect()
     }
 
     /// Stops the process with SIGTERM, as a service manager does, and returns its events.
     pub fn stop(mut self) -> Vec<(u64, bool)> {
-        let kill = ["-c", "kill -TERM \"$0\"", &self.process.id().to_string()];
-        assert!(Command::new("sh").args(kill).status().unwrap().success());
+        let kill_args = ["-c", "kill -TERM \"$0\"", &self.process.id().to_string()];
+        assert!(Command::new("sh").args(kill_args).status().unwrap().success());
         self.process.wait().unwrap();
         self.events()
     }
@@ -75,34 +75,36 @@ fn two_members_share_stream_and_group_can_be_reset() {
     let dir = user.0.path().join("data");
     let _dev = DevCluster::start(&user, &dir, "");
     let cluster = format!("--cluster {}", dir.join("cluster.json").display());
-    let us = format!("{cluster} --region us");
-    let group = |line: &str| user.run_ok(&format!("group {line} {us}"));
-    let describe = || parse_json(&group("describe orders billing --json"));
-    let lag_events = || describe()["lag"]["events"].as_u64().unwrap();
+    let us_target_args = format!("{cluster} --region us");
+    let run_group_command = |line: &str| user.run_ok(&format!("group {line} {us_target_args}"));
+    let describe_group = || parse_json(&run_group_command("describe orders billing --json"));
+    let lag_events = || describe_group()["lag"]["events"].as_u64().unwrap();
     user.run_ok(&format!("stream create orders --partitions 4 {cluster}"));
-    publish(&user, 0..100, &us);
+    publish(&user, 0..100, &us_target_args);
 
-    assert_eq!(parse_json(&group("create orders billing --json"))["created"], true);
-    assert_eq!(parse_json(&group("create orders billing --json"))["created"], false);
-    let conflict_error = user.run_err(&format!("group create orders billing --scope global {us}"));
+    assert_eq!(parse_json(&run_group_command("create orders billing --json"))["created"], true);
+    assert_eq!(parse_json(&run_group_command("create orders billing --json"))["created"], false);
+    let conflict_error =
+        user.run_err(&format!("group create orders billing --scope global {us_target_args}"));
     assert!(conflict_error.contains("GROUP_EXISTS"), "{conflict_error}");
-    let conflict_error = user.run_err(&format!("consume orders --group billing --scope global {us}"));
+    let conflict_error =
+        user.run_err(&format!("consume orders --group billing --scope global {us_target_args}"));
     assert!(conflict_error.contains("has scope region, not global"), "{conflict_error}");
     wait_until("what there is counts as lag", || lag_events() == 100);
-    assert!(group("describe orders billing").contains("no members"));
+    assert!(run_group_command("describe orders billing").contains("no members"));
 
-    let consume = format!("consume orders --group billing --with-metadata {us}");
-    let first_member = MemberProcess::start(&user, "one", &consume);
+    let consume_command = format!("consume orders --group billing --with-metadata {us_target_args}");
+    let first_member = MemberProcess::start(&user, "one", &consume_command);
     wait_until("one alone handles all", || first_member.events().len() >= 100);
-    let second_member = MemberProcess::start(&user, "two", &consume);
+    let second_member = MemberProcess::start(&user, "two", &consume_command);
     wait_until("each has half of the partitions", || {
-        let description_json = describe();
+        let description_json = describe_group();
         let members = description_json["members"].as_array().unwrap();
         members.len() == 2 && members.iter().all(|member| member["partitions"].as_array().unwrap().len() == 2)
     });
-    let in_use_error = user.run_err(&format!("group reset orders billing --to start {us}"));
+    let in_use_error = user.run_err(&format!("group reset orders billing --to start {us_target_args}"));
     assert!(in_use_error.contains("GROUP_IN_USE"), "{in_use_error}");
-    publish(&user, 100..300, &us);
+    publish(&user, 100..300, &us_target_args);
     wait_until("both handle all that comes", || {
         first_member.events().len() + second_member.events().len() >= 300
     });
@@ -124,37 +126,42 @@ fn two_members_share_stream_and_group_can_be_reset() {
     );
     wait_until("they committed before they left", || lag_events() == 0);
 
-    let plan = group("reset orders billing --to start --dry-run");
-    assert_eq!(plan, "300 events would be redelivered, none skipped\n");
+    let dry_run_output = run_group_command("reset orders billing --to start --dry-run");
+    assert_eq!(dry_run_output, "300 events would be redelivered, none skipped\n");
     assert_eq!(lag_events(), 0, "a dry run changes nothing");
-    assert_eq!(parse_json(&group("reset orders billing --to start --json"))["again"], 300);
+    assert_eq!(parse_json(&run_group_command("reset orders billing --to start --json"))["again"], 300);
     wait_until("all is to be done again", || lag_events() == 300);
-    let lag = "meridian_group_lag_events{stream=\"orders\",group=\"billing\"} 300\n";
+    let expected_lag_metric = "meridian_group_lag_events{stream=\"orders\",group=\"billing\"} 300\n";
     let metrics = || user.run_ok(&format!("node show us-1 --metrics {cluster}"));
-    wait_until("Prometheus hears of it", || metrics().contains(lag));
-    let batch_command = format!("consume orders --group billing --until-caught-up {us}");
+    wait_until("Prometheus hears of it", || metrics().contains(expected_lag_metric));
+    let batch_command = format!("consume orders --group billing --until-caught-up {us_target_args}");
     assert_eq!(user.run_ok(&batch_command).lines().count(), 300, "the member handles all events and exits");
     assert_eq!(
         (lag_events(), user.run_ok(&batch_command).as_str()),
         (0, ""),
         "the member committed its position"
     );
-    group("reset orders billing --to start");
-    assert_eq!(parse_json(&group("reset orders billing --to end --json"))["skipped"], 300);
+    run_group_command("reset orders billing --to start");
+    assert_eq!(parse_json(&run_group_command("reset orders billing --to end --json"))["skipped"], 300);
 
     let rows = parse_json(&user.run_ok(&format!("group list orders --json {cluster}")));
     assert_eq!((&rows[0]["group"], &rows[0]["members"]), (&"billing".into(), &0.into()), "{rows}");
     for (line, suggestion) in [("describe orders biling", "billing"), ("describe ordres billing", "orders")] {
-        let error = user.run_err(&format!("group {line} {us}"));
+        let error = user.run_err(&format!("group {line} {us_target_args}"));
         assert!(error.contains(&format!("did you mean {suggestion}?")), "{line}: {error}");
     }
-    group("update orders billing --scope global");
-    assert_eq!((describe()["scope"].as_str(), lag_events()), (Some("global"), 0), "it keeps its positions");
-    let to_regional = user.run_err(&format!("group update orders billing --scope region {us}"));
-    assert!(to_regional.contains("cannot become regional"), "{to_regional}");
-    group("delete orders billing");
-    let not_found = user.run_err(&format!("group delete orders billing {us}"));
-    assert!(not_found.contains("GROUP_NOT_FOUND"), "{not_found}");
-    group("delete orders billing --ignore-not-found");
+    run_group_command("update orders billing --scope global");
+    assert_eq!(
+        (describe_group()["scope"].as_str(), lag_events()),
+        (Some("global"), 0),
+        "it keeps its positions"
+    );
+    let to_regional_error =
+        user.run_err(&format!("group update orders billing --scope region {us_target_args}"));
+    assert!(to_regional_error.contains("cannot become regional"), "{to_regional_error}");
+    run_group_command("delete orders billing");
+    let not_found_error = user.run_err(&format!("group delete orders billing {us_target_args}"));
+    assert!(not_found_error.contains("GROUP_NOT_FOUND"), "{not_found_error}");
+    run_group_command("delete orders billing --ignore-not-found");
     assert_eq!(parse_json(&user.run_ok(&format!("group list --json {cluster}"))), Value::Array(Vec::new()));
 }

@@ -13,25 +13,30 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     let user = TestUser(TempDir::new().unwrap());
     let home = user.0.path();
     let dev = DevCluster::start(&user, &home.join("data"), " --secure --kafka");
-    let contents = |file: &str| std::fs::read_to_string(home.join(file)).unwrap();
-    let broker =
-        || contents("data.log").lines().find_map(|line| Some(line.strip_prefix("Kafka in us: ")?.to_owned()));
+    let read_home_file = |file: &str| std::fs::read_to_string(home.join(file)).unwrap();
+    let broker = || {
+        read_home_file("data.log")
+            .lines()
+            .find_map(|line| Some(line.strip_prefix("Kafka in us: ")?.to_owned()))
+    };
     wait_until("dev says where Kafka's clients go", || broker().is_some());
     let broker = broker().unwrap();
-    let us = "--cluster data/cluster.json --region us";
-    for (file, password) in [("good", contents("data/owner.key").trim()), ("bad", "not-this-one")] {
-        let text = format!(
+    let us_target_args = "--cluster data/cluster.json --region us";
+    for (file, password) in [("good", read_home_file("data/owner.key").trim()), ("bad", "not-this-one")] {
+        let client_properties = format!(
             "\u{feff}security.protocol=SASL_SSL\r\nssl.truststore.location=data/pki/ca.crt\r\nsasl.mechanism=PLAIN\r\n\
              sasl.jaas.config=PlainLoginModule required \\\r\n  username=\"ada\" password=\"{password}\";\r\n"
         );
-        std::fs::write(home.join(file), text).unwrap();
+        std::fs::write(home.join(file), client_properties).unwrap();
     }
-    let kafka = format!("import kafka --bootstrap-server {broker} {us}");
-    let import = format!("{kafka} --command-config good --topic orders --rename orders=copy --json");
+    let base_import_command = format!("import kafka --bootstrap-server {broker} {us_target_args}");
+    let import_command =
+        format!("{base_import_command} --command-config good --topic orders --rename orders=copy --json");
     // Reads each partition's events in order, without the fields that an import changes.
     let events = |stream: &str, extra_args: &str| {
-        let printed_events =
-            user.run_ok(&format!("consume {stream} --until-caught-up --with-metadata {us}{extra_args}"));
+        let printed_events = user.run_ok(&format!(
+            "consume {stream} --until-caught-up --with-metadata {us_target_args}{extra_args}"
+        ));
         let event =
             |row: Value| ["partition", "key", "value", "timestamp"].map(|field| row[field].to_string());
         let mut events: Vec<_> = printed_events.lines().map(parse_json).map(event).collect();
@@ -39,54 +44,65 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
         events
     };
 
-    user.run_ok(&format!("stream create orders --partitions 2 --retention 3d {us}"));
-    publish(&user, 0..50, us);
-    user.run_ok(&format!("stream trim orders --before now --yes {us}"));
+    user.run_ok(&format!("stream create orders --partitions 2 --retention 3d {us_target_args}"));
+    publish(&user, 0..50, us_target_args);
+    user.run_ok(&format!("stream trim orders --before now --yes {us_target_args}"));
     wait_until("the first events are gone", || events("orders", "").is_empty());
-    user.run_ok(&format!("group create orders billing --from end {us}"));
-    publish(&user, 50..100, us);
+    user.run_ok(&format!("group create orders billing --from end {us_target_args}"));
+    publish(&user, 50..100, us_target_args);
     assert_eq!(events("orders", " --group billing").len(), 50);
-    publish(&user, 100..130, us);
+    publish(&user, 100..130, us_target_args);
 
     for (line, code, expected) in [
-        (format!("{kafka} --command-config bad"), 3, "correct the username or password"),
-        (kafka.clone(), 4, "whether it requires TLS"),
-        (format!("{kafka} --command-config good --topic ordres"), 2, "did you mean orders"),
-        (format!("{kafka} --command-config good --topic orders,"), 2, "an extra comma"),
-        (format!("{import} --rename orders=other"), 2, "two streams"),
-        (format!("{kafka} --command-config good --topic orders"), 2, "cannot import a stream into itself"),
+        (format!("{base_import_command} --command-config bad"), 3, "correct the username or password"),
+        (base_import_command.clone(), 4, "whether it requires TLS"),
+        (format!("{base_import_command} --command-config good --topic ordres"), 2, "did you mean orders"),
+        (format!("{base_import_command} --command-config good --topic orders,"), 2, "an extra comma"),
+        (format!("{import_command} --rename orders=other"), 2, "two streams"),
+        (
+            format!("{base_import_command} --command-config good --topic orders"),
+            2,
+            "cannot import a stream into itself",
+        ),
     ] {
         let output = user.run(&line);
-        let contents = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(code), "{line}: {contents}");
-        assert!(contents.contains(expected) && !contents.contains("not-this-one"), "{line}: {contents}");
+        let read_home_file = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}: {read_home_file}");
+        assert!(
+            read_home_file.contains(expected) && !read_home_file.contains("not-this-one"),
+            "{line}: {read_home_file}"
+        );
     }
-    let plan = parse_json(&user.run_ok(&format!("{import} --dry-run")));
+    let import_plan = parse_json(&user.run_ok(&format!("{import_command} --dry-run")));
     assert_eq!(
-        (&plan["topics"][0]["offsets"], &plan["groups"][0]),
+        (&import_plan["topics"][0]["offsets"], &import_plan["groups"][0]),
         (&80.into(), &"billing".into()),
-        "{plan}"
+        "{import_plan}"
     );
-    assert!(!user.run_ok(&format!("stream list {us}")).contains("copy"));
+    assert!(!user.run_ok(&format!("stream list {us_target_args}")).contains("copy"));
 
     // A second import takes over from the first. After the second is killed, a third resumes where it stopped.
-    let mut first_import =
-        user.command(&import).stdout(std::fs::File::create(home.join("first")).unwrap()).spawn().unwrap();
-    wait_until("the first has caught up", || contents("first").contains("publishers_can_switch"));
-    let second_import = MemberProcess::start(&user, "second", &import);
-    user.run_ok(&format!("stream update orders --partitions 3 {us}"));
-    publish(&user, 130..200, us);
+    let mut first_import = user
+        .command(&import_command)
+        .stdout(std::fs::File::create(home.join("first")).unwrap())
+        .spawn()
+        .unwrap();
+    wait_until("the first has caught up", || read_home_file("first").contains("publishers_can_switch"));
+    let second_import = MemberProcess::start(&user, "second", &import_command);
+    user.run_ok(&format!("stream update orders --partitions 3 {us_target_args}"));
+    publish(&user, 130..200, us_target_args);
     wait_until("the first ends", || first_import.try_wait().unwrap().is_some());
     assert!(
         String::from_utf8(first_import.wait_with_output().unwrap().stderr).unwrap().contains("taken over")
     );
-    wait_until("the second has all", || contents("second").contains("\"copied\":150"));
+    wait_until("the second has all", || read_home_file("second").contains("\"copied\":150"));
     drop(second_import);
-    publish(&user, 200..220, us);
+    publish(&user, 200..220, us_target_args);
     let last_json = |printed: String| parse_json(printed.lines().last().unwrap());
-    let final_status = last_json(user.run_ok(&format!("{import} --until-caught-up --global-groups bill.*")));
+    let final_status =
+        last_json(user.run_ok(&format!("{import_command} --until-caught-up --global-groups bill.*")));
     assert_eq!(
-        parse_json(&user.run_ok(&format!("group describe copy billing --json {us}")))["scope"],
+        parse_json(&user.run_ok(&format!("group describe copy billing --json {us_target_args}")))["scope"],
         "global"
     );
     assert_eq!(
@@ -98,36 +114,46 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     assert!(copied_events.iter().flatten().all(|field| field != "null"), "{:?}", copied_events[0]);
     assert_eq!(copied_events, events("orders", ""));
 
-    // The group resumes at the same events, and a later import does not rewind it.
+    // The imported group resumes at the same events as the source group, and a later import does not rewind it.
     let resumed_events = events("copy", " --group billing");
-    assert_eq!(last_json(user.run_ok(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
+    assert_eq!(
+        last_json(user.run_ok(&format!("{import_command} --until-caught-up")))["groups"][0]["state"],
+        "moved"
+    );
     assert!(events("copy", " --group billing").is_empty());
     assert_eq!((resumed_events.len(), resumed_events), (120, events("orders", " --group billing")));
 
-    // An import does not advance the group after a local reset either.
-    user.run_ok(&format!("group reset copy billing --to start {us}"));
-    assert_eq!(last_json(user.run_ok(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
+    // After the imported group is reset locally, a later import does not move it forward again.
+    user.run_ok(&format!("group reset copy billing --to start {us_target_args}"));
+    assert_eq!(
+        last_json(user.run_ok(&format!("{import_command} --until-caught-up")))["groups"][0]["state"],
+        "moved"
+    );
     assert_eq!(events("copy", " --group billing").len(), 170);
 
     // Events from other publishers are not mistaken for imported ones after the stream is trimmed.
-    user.run_ok(&format!("publish copy --file events.ndjson --key-field key {us}"));
-    user.run_ok(&format!("stream trim copy --before now --yes {us}"));
+    user.run_ok(&format!("publish copy --file events.ndjson --key-field key {us_target_args}"));
+    user.run_ok(&format!("stream trim copy --before now --yes {us_target_args}"));
     wait_until("the copies are gone", || events("copy", "").is_empty());
-    publish(&user, 220..225, us);
-    assert_eq!(last_json(user.run_ok(&format!("{import} --until-caught-up")))["copied"], 175);
+    publish(&user, 220..225, us_target_args);
+    assert_eq!(last_json(user.run_ok(&format!("{import_command} --until-caught-up")))["copied"], 175);
     assert_eq!(events("copy", "").len(), 5);
 
-    let repeat_output =
-        user.run(&format!("{kafka} --command-config good --topic orders --rename orders=other --dry-run"));
+    let repeat_output = user.run(&format!(
+        "{base_import_command} --command-config good --topic orders --rename orders=other --dry-run"
+    ));
     assert!(
         String::from_utf8(repeat_output.stderr).unwrap().contains("was already imported into stream copy")
     );
 
     // An idle import still ends when its stream is deleted.
-    let mut idle_import =
-        user.command(&import).stdout(std::fs::File::create(home.join("idle")).unwrap()).spawn().unwrap();
-    wait_until("it has caught up", || contents("idle").contains("publishers_can_switch"));
-    user.run_ok(&format!("stream delete copy --yes {us}"));
+    let mut idle_import = user
+        .command(&import_command)
+        .stdout(std::fs::File::create(home.join("idle")).unwrap())
+        .spawn()
+        .unwrap();
+    wait_until("it has caught up", || read_home_file("idle").contains("publishers_can_switch"));
+    user.run_ok(&format!("stream delete copy --yes {us_target_args}"));
     wait_until("it ends", || idle_import.try_wait().unwrap().is_some());
     assert!(
         String::from_utf8(idle_import.wait_with_output().unwrap().stderr).unwrap().contains("was deleted")
@@ -135,12 +161,13 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
 
     // The import reports events that the source deleted before they were copied, even if the partition was empty at
     // the previous import.
-    user.run_ok(&format!("stream create late {us}"));
-    let late_import_command =
-        format!("{kafka} --command-config good --topic late --rename late=later --until-caught-up");
+    user.run_ok(&format!("stream create late {us_target_args}"));
+    let late_import_command = format!(
+        "{base_import_command} --command-config good --topic late --rename late=later --until-caught-up"
+    );
     user.run_ok(&late_import_command);
-    user.run_ok(&format!("publish late --file events.ndjson --key-field key {us}"));
-    user.run_ok(&format!("stream trim late --before now --yes {us}"));
+    user.run_ok(&format!("publish late --file events.ndjson --key-field key {us_target_args}"));
+    user.run_ok(&format!("stream trim late --before now --yes {us_target_args}"));
     wait_until("the events are gone", || events("late", "").is_empty());
     let dropped_output = user.run(&late_import_command);
     assert_eq!(dropped_output.status.code(), Some(3));

@@ -21,23 +21,27 @@ struct SeaweedStore {
 
 /// Returns the binary that `infra/object-store/fetch.sh` installed, if any.
 fn seaweedfs_binary() -> Option<PathBuf> {
-    let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian"));
-    let build_dir = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from).or_else(home)?;
-    Some(build_dir.join("seaweedfs/bin/weed")).filter(|weed| weed.exists())
+    let default_build_dir = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian"));
+    let build_dir = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from).or_else(default_build_dir)?;
+    Some(build_dir.join("seaweedfs/bin/weed")).filter(|seaweedfs_path| seaweedfs_path.exists())
 }
 
 impl SeaweedStore {
-    fn start(weed: &Path, dir: &Path) -> Self {
+    fn start(seaweedfs_path: &Path, dir: &Path) -> Self {
         // Avoid ephemeral ports, which an outgoing connection could take in the meantime.
         let ports = meridian_node::ports::reserve_free(8).unwrap();
-        let key = |name: &str, actions: &str| {
+        let identity_json = |name: &str, actions: &str| {
             format!(
                 r#"{{"name":"{name}","credentials":[{{"accessKey":"{name}","secretKey":"secret"}}],"actions":[{actions}]}}"#
             )
         };
-        let keys = [key("writer", r#""Read","Write","List""#), key("reader", r#""Read","List""#)].join(",");
-        std::fs::write(dir.join("keys.json"), format!(r#"{{"identities":[{keys}]}}"#)).unwrap();
-        let mut command = Command::new(weed);
+        let identities_json = [
+            identity_json("writer", r#""Read","Write","List""#),
+            identity_json("reader", r#""Read","List""#),
+        ]
+        .join(",");
+        std::fs::write(dir.join("keys.json"), format!(r#"{{"identities":[{identities_json}]}}"#)).unwrap();
+        let mut command = Command::new(seaweedfs_path);
         command.args([
             "server",
             "-ip=127.0.0.1",
@@ -92,39 +96,40 @@ impl Drop for SeaweedStore {
     }
 }
 
-/// Runs a command against the store on `port`. Returns its stdout on success and its stderr on failure.
-fn run_with_store(user: &TestUser, port: u16, key: &str, line: &str) -> Result<String, String> {
+/// Runs a command against the object store on `port`. Returns the command's stdout on success and its stderr on
+/// failure.
+fn run_with_store(user: &TestUser, port: u16, access_key: &str, line: &str) -> Result<String, String> {
     let mut command = user.command(line);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("AWS_")) {
         command.env_remove(name);
     }
     command.env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}")).env("AWS_REGION", "us-east-1");
-    command.env("AWS_ACCESS_KEY_ID", key).env("AWS_SECRET_ACCESS_KEY", "secret");
+    command.env("AWS_ACCESS_KEY_ID", access_key).env("AWS_SECRET_ACCESS_KEY", "secret");
     let output = command.output().unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    let decode_utf8 = |bytes| String::from_utf8(bytes).unwrap();
+    if output.status.success() { Ok(decode_utf8(output.stdout)) } else { Err(decode_utf8(output.stderr)) }
 }
 
 #[test]
 fn backup_round_trips_through_object_store() {
-    let Some(weed) = seaweedfs_binary() else {
+    let Some(seaweedfs_path) = seaweedfs_binary() else {
         let reason = "there is no SeaweedFS: run infra/object-store/fetch.sh";
         writeln!(std::io::stderr(), "SKIPPED: backup_round_trips_through_object_store: {reason}").unwrap();
         return;
     };
     let user = TestUser(TempDir::new().unwrap());
     let dir = TempDir::new().unwrap();
-    let store = SeaweedStore::start(&weed, dir.path());
-    let data = user.0.path().join("data");
-    let dev = DevCluster::start(&user, &data, "");
-    let target = format!("--cluster {} --region us", data.join("cluster.json").display());
+    let store = SeaweedStore::start(&seaweedfs_path, dir.path());
+    let data_dir = user.0.path().join("data");
+    let dev = DevCluster::start(&user, &data_dir, "");
+    let target = format!("--cluster {} --region us", data_dir.join("cluster.json").display());
     user.run_ok(&format!("stream create orders --partitions 2 {target}"));
     let run = |key: &str, line: &str| run_with_store(&user, store.port, key, line);
-    let create = format!("backup create s3://backups/a/b --json {target}");
+    let create_command = format!("backup create s3://backups/a/b --json {target}");
     for (range, number) in [(0..200, 1), (200..300, 2)] {
         let count = range.len();
         publish(&user, "orders", range, &target);
-        let backup_summary = parse_json(&run("writer", &create).unwrap());
+        let backup_summary = parse_json(&run("writer", &create_command).unwrap());
         assert_eq!(
             (&backup_summary["backup"], &backup_summary["new_events"]),
             (&number.into(), &count.into())
@@ -138,22 +143,22 @@ fn backup_round_trips_through_object_store() {
     assert_restored(&read_events(&user, "orders", &target), &read_events(&user, "again", &target));
 
     // A read-only key, an unknown key and an empty location all fail.
-    let error = run("reader", &create).unwrap_err();
+    let error = run("reader", &create_command).unwrap_err();
     assert!(error.contains("permission denied to write"), "{error}");
     let error = run("nobody", "backup verify s3://backups/a/b").unwrap_err();
     assert!(error.contains("permission denied to read"), "{error}");
     assert!(run("writer", "backup verify s3://backups/c").unwrap_err().contains("contains no backups"));
 
-    // After a full backup, pruning deletes the earlier packs too.
-    let full = parse_json(&run("writer", &format!("{create} --full")).unwrap());
-    let prune = "backup prune s3://backups/a/b --keep-last 1 --json --yes";
-    let error = run("reader", prune).unwrap_err();
+    // After a full backup, pruning also deletes the data files of earlier backups.
+    let full_backup = parse_json(&run("writer", &format!("{create_command} --full")).unwrap());
+    let prune_command = "backup prune s3://backups/a/b --keep-last 1 --json --yes";
+    let error = run("reader", prune_command).unwrap_err();
     assert!(error.contains("permission denied to delete"), "{error}");
-    let prune_summary = parse_json(&run("writer", prune).unwrap());
+    let prune_summary = parse_json(&run("writer", prune_command).unwrap());
     assert!(prune_summary["removed"] == true && prune_summary["bytes"].as_u64() > Some(0), "{prune_summary}");
     let verify_report = parse_json(&run("reader", "backup verify s3://backups/a/b --json").unwrap());
-    assert_eq!((&verify_report["backup"], &verify_report["events"]), (&3.into(), &full["events"]));
-    assert_eq!(parse_json(&run("writer", prune).unwrap())["removed"], false);
+    assert_eq!((&verify_report["backup"], &verify_report["events"]), (&3.into(), &full_backup["events"]));
+    assert_eq!(parse_json(&run("writer", prune_command).unwrap())["removed"], false);
     dev.stop();
 }
 
@@ -163,21 +168,22 @@ fn unreachable_store_or_missing_access_key_is_reported() {
     // This store accepts connections but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let verify = "backup verify s3://backups/a --timeout 1s";
+    let verify_command = "backup verify s3://backups/a --timeout 1s";
     let start = Instant::now();
-    let error = run_with_store(&user, port, "key", verify).unwrap_err();
+    let error = run_with_store(&user, port, "key", verify_command).unwrap_err();
     assert!(error.contains("is unreachable") && start.elapsed() < Duration::from_secs(20), "{error}");
     // Now nothing listens on the port.
     drop(listener);
-    assert!(run_with_store(&user, port, "key", verify).unwrap_err().contains("is unreachable"));
+    assert!(run_with_store(&user, port, "key", verify_command).unwrap_err().contains("is unreachable"));
     // Without an access key, no request is made.
-    let error = run_with_store(&user, port, "", verify).unwrap_err();
+    let error = run_with_store(&user, port, "", verify_command).unwrap_err();
     assert!(error.contains("AWS_ACCESS_KEY_ID"), "{error}");
     assert!(user.run_err("backup verify ftp://x/y").contains("a directory"));
 }
 
-/// Starts a store that sends the same response to every request, in `parts` delayed chunks. Returns its port.
-fn start_mock_store(status: &'static str, body: &'static str, parts: usize) -> u16 {
+/// Starts a mock store that sends the same response to every request, in `chunk_count` delayed chunks. Returns its
+/// port.
+fn start_mock_store(status: &'static str, body: &'static str, chunk_count: usize) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
@@ -188,8 +194,8 @@ fn start_mock_store(status: &'static str, body: &'static str, parts: usize) -> u
                 "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
                 body.len()
             );
-            for part in body.as_bytes().chunks(body.len().div_ceil(parts)) {
-                std::thread::sleep(Duration::from_millis(if parts > 1 { 200 } else { 0 }));
+            for part in body.as_bytes().chunks(body.len().div_ceil(chunk_count)) {
+                std::thread::sleep(Duration::from_millis(if chunk_count > 1 { 200 } else { 0 }));
                 let _ = stream.write_all(part);
             }
         }
@@ -200,13 +206,13 @@ fn start_mock_store(status: &'static str, body: &'static str, parts: usize) -> u
 #[test]
 fn waits_for_slow_store_and_reports_full_one() {
     let user = TestUser(TempDir::new().unwrap());
-    let verify = "backup verify s3://backups/a --timeout 2s";
+    let verify_command = "backup verify s3://backups/a --timeout 2s";
     // The whole response takes longer than the timeout, but no single pause does.
     let slow_store_port = start_mock_store("200 OK", r#"{"cluster":"one that is far away","format":9}"#, 15);
-    let error = run_with_store(&user, slow_store_port, "key", verify).unwrap_err();
+    let error = run_with_store(&user, slow_store_port, "key", verify_command).unwrap_err();
     assert!(error.contains("format 9"), "its last bytes were read: {error}");
     let full_store_port =
         start_mock_store("507 Insufficient Storage", "<Error><Code>XMinioStorageFull</Code></Error>", 1);
-    let error = run_with_store(&user, full_store_port, "key", verify).unwrap_err();
+    let error = run_with_store(&user, full_store_port, "key", verify_command).unwrap_err();
     assert!(error.contains("is full") && error.contains("Free some space"), "{error}");
 }

@@ -41,8 +41,8 @@ fn restores_latest_values_across_regions_and_added_partitions() {
         let events = user.run_ok(&format!(
             "consume {stream} --latest-by-key --with-metadata --until-latest {US_TARGET_ARGS}"
         ));
-        let entry = |event: Value| (event["key"].to_string(), event["value"].clone());
-        events.lines().map(parse_json).map(entry).collect::<BTreeMap<_, _>>()
+        let to_key_value = |event: Value| (event["key"].to_string(), event["value"].clone());
+        events.lines().map(parse_json).map(to_key_value).collect::<BTreeMap<_, _>>()
     };
     let original_values = latest_by_key("orders");
     assert!(
@@ -72,21 +72,21 @@ fn missing_home_tenants_are_restored_and_existing_ones_stay() {
     ] {
         user.run_ok(&format!("{line} {US_TARGET_ARGS}"));
     }
-    let homes = user.run_ok(&format!("tenant home list {US_TARGET_ARGS}"));
-    let homes: Vec<&str> = homes.split_whitespace().collect();
-    assert_eq!(homes, ["service:cleared", "shop", "service:moved", "bank"]);
+    let home_tenants_output = user.run_ok(&format!("tenant home list {US_TARGET_ARGS}"));
+    let home_tenants_output: Vec<&str> = home_tenants_output.split_whitespace().collect();
+    assert_eq!(home_tenants_output, ["service:cleared", "shop", "service:moved", "bank"]);
 }
 
 #[test]
-fn groups_and_queues_of_all_regions_continue_where_they_were() {
+fn restores_group_and_queue_positions_of_all_regions() {
     let (user, _dev) = start();
     let consume_count = |stream: &str, group: &str, target: &str| {
         user.run_ok(&format!("consume {stream} --group {group} --until-caught-up {target}")).lines().count()
     };
-    let describe = |kind: &str, name: &str| {
+    let describe_restored = |kind: &str, name: &str| {
         parse_json(&user.run_ok(&format!("{kind} describe again {name} --json {US_TARGET_ARGS}")))
     };
-    let work = |stream: &str, limit: u32, script: &str| {
+    let run_worker = |stream: &str, limit: u32, script: &str| {
         std::fs::write(user.0.path().join("handle.sh"), script).unwrap();
         user.run_ok(&format!("queue work {stream} mails --limit {limit} {US_TARGET_ARGS} -- sh handle.sh"))
     };
@@ -100,7 +100,7 @@ fn groups_and_queues_of_all_regions_continue_where_they_were() {
     assert_eq!(consume_count("orders", "local", EU_TARGET_ARGS), 2);
     publish_keys(&user, 2..6, "\"good\"", EU_TARGET_ARGS);
     assert_eq!(consume_count("orders", "billing", US_TARGET_ARGS), 6);
-    work("orders", 6, "case $(cat) in *retry*) exit 1;; *reject*) exit 65;; esac");
+    run_worker("orders", 6, "case $(cat) in *retry*) exit 1;; *reject*) exit 65;; esac");
     wait_until("the letter is written", || {
         user.run(&format!("stream get orders.mails.dead {US_TARGET_ARGS}")).status.success()
     });
@@ -111,33 +111,38 @@ fn groups_and_queues_of_all_regions_continue_where_they_were() {
         parse_json(&user.run_ok(&format!("backup create backups --json {US_TARGET_ARGS}")))["groups"],
         3
     );
-    let restore = format!("backup restore backups --stream orders --as again --json {US_TARGET_ARGS}");
-    let restore_summary = parse_json(&user.run_ok(&restore));
+    let restore_command =
+        format!("backup restore backups --stream orders --as again --json {US_TARGET_ARGS}");
+    let restore_summary = parse_json(&user.run_ok(&restore_command));
     assert_eq!(
         (&restore_summary["groups"], &restore_summary["repeated"]),
         (&3.into(), &parse_json("{}")),
         "{restore_summary}"
     );
-    assert_eq!(describe("group", "billing")["scope"], "global");
+    assert_eq!(describe_restored("group", "billing")["scope"], "global");
     assert_eq!(
         [consume_count("again", "billing", US_TARGET_ARGS), consume_count("again", "local", EU_TARGET_ARGS)],
         [3, 7]
     );
-    assert_eq!(parse_json(&user.run_ok(&restore))["groups"], 0, "a second run leaves them where they are");
+    assert_eq!(
+        parse_json(&user.run_ok(&restore_command))["groups"],
+        0,
+        "a second run leaves them where they are"
+    );
 
-    let queue = describe("queue", "mails")["queue"].clone();
+    let queue = describe_restored("queue", "mails")["queue"].clone();
     assert_eq!(
         (&queue["settings"]["ordered_by_key"], &queue["settings"]["max_tries"]),
         (&true.into(), &7.into())
     );
     assert_eq!((&queue["delayed"], &queue["dead"]), (&1.into(), &1.into()), "{queue}");
-    assert_eq!(work("again", 3, "cat").matches("later").count(), 3);
+    assert_eq!(run_worker("again", 3, "cat").matches("later").count(), 3);
     user.run_ok(&format!("consume again.mails.dead --limit 1 {US_TARGET_ARGS}"));
     assert_eq!(
         parse_json(&user.run_ok(&format!("queue redrive again mails --json {US_TARGET_ARGS}")))["redriven"],
         1
     );
-    assert!(work("again", 1, "cat").contains("reject"));
+    assert!(run_worker("again", 1, "cat").contains("reject"));
 }
 
 #[test]
@@ -154,20 +159,20 @@ fn repeated_restore_succeeds_after_queue_rewrites_dead_letters() {
     });
     wait_until("the letters are written", || dead_letter_count() == 2);
     user.run_ok(&format!("group create orders.mails.dead audit {US_TARGET_ARGS}"));
-    let audit = format!("consume orders.mails.dead --group audit {US_TARGET_ARGS}");
-    user.run_ok(&format!("{audit} --limit 1"));
+    let audit_consume_command = format!("consume orders.mails.dead --group audit {US_TARGET_ARGS}");
+    user.run_ok(&format!("{audit_consume_command} --limit 1"));
     user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
     for stream in ["orders", "orders.mails.dead"] {
         user.run_ok(&format!("stream delete {stream} --yes {US_TARGET_ARGS}"));
     }
 
-    let restore = format!("backup restore backups --json {US_TARGET_ARGS}");
-    assert_eq!(parse_json(&user.run_ok(&restore))["groups"], 2);
+    let restore_command = format!("backup restore backups --json {US_TARGET_ARGS}");
+    assert_eq!(parse_json(&user.run_ok(&restore_command))["groups"], 2);
     wait_until("the letters are written again", || dead_letter_count() == 4);
     user.run_ok(&format!("group delete orders.mails.dead audit --yes {US_TARGET_ARGS}"));
-    assert_eq!(parse_json(&user.run_ok(&restore))["groups"], 1, "the missing group is restored");
+    assert_eq!(parse_json(&user.run_ok(&restore_command))["groups"], 1, "the missing group is restored");
     assert_eq!(dead_letter_count(), 4);
-    assert_eq!(user.run_ok(&format!("{audit} --until-caught-up")).lines().count(), 3);
+    assert_eq!(user.run_ok(&format!("{audit_consume_command} --until-caught-up")).lines().count(), 3);
 }
 
 #[test]

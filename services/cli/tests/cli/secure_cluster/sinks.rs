@@ -35,8 +35,8 @@ fn handle_request(mut stream: &TcpStream, webhook: &Mutex<WebhookState>) {
     let mut webhook = webhook.lock();
     if !webhook.is_down {
         for event in serde_json::from_slice::<Vec<Value>>(&body).unwrap() {
-            let previous = webhook.events.insert(event["id"].as_str().unwrap().to_owned(), event);
-            webhook.duplicates += usize::from(previous.is_some());
+            let previous_event = webhook.events.insert(event["id"].as_str().unwrap().to_owned(), event);
+            webhook.duplicates += usize::from(previous_event.is_some());
         }
     }
     let status = if webhook.is_down { "503 Service Unavailable" } else { "200 OK" };
@@ -51,7 +51,7 @@ fn webhook_receives_usage_and_invoice() {
     let run_ok = |line: &str| user.run_ok(&with_cluster(line));
     let webhook = Arc::new(Mutex::new(WebhookState::default()));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let sinks = format!(
+    let sinks_toml = format!(
         "[[sink]]\nname = 'erp'\nkind = 'webhook'\nurl = 'http://{}'\nsecret_file = 'erp.secret'\nbatch = 100\n",
         listener.local_addr().unwrap()
     );
@@ -61,9 +61,10 @@ fn webhook_receives_usage_and_invoice() {
     });
     let secret = format!("whsec_{}", "a".repeat(32));
     for (name, text) in
-        [("sinks.toml", sinks.as_str()), ("erp.secret", &secret), ("list.toml", RATE_CARD_TOML)]
+        [("sinks.toml", sinks_toml.as_str()), ("erp.secret", &secret), ("list.toml", RATE_CARD_TOML)]
     {
-        meridian_files::replace(&user.0.path().join(name), text.as_bytes(), ReadAccess::Owner).unwrap();
+        meridian_files::replace_atomically(&user.0.path().join(name), text.as_bytes(), ReadAccess::Owner)
+            .unwrap();
     }
     assert!(user.run_err(&with_cluster("sink check --config sinks.toml")).contains("meridian billing start"));
 
@@ -78,10 +79,10 @@ fn webhook_receives_usage_and_invoice() {
     ] {
         run_ok(line);
     }
-    let grant = "grant create service:sinks auditor system/usage";
+    let grant_command = "grant create service:sinks auditor system/usage";
     let error = user.run_err(&with_cluster("sink run --once --config sinks.toml --api-key-file sinks.key"));
-    assert!(error.contains(grant), "{error}");
-    run_ok(grant);
+    assert!(error.contains(grant_command), "{error}");
+    run_ok(grant_command);
     for region in ["us", "eu"] {
         publish(&user, "orders", 0..100, &with_cluster(&format!("--tenant shop --region {region}")));
     }
@@ -97,13 +98,13 @@ fn webhook_receives_usage_and_invoice() {
     };
     run_ok("invoice seal acme --month this --early --yes");
 
-    let sink =
+    let sink_command =
         |line: &str| with_cluster(&format!("sink {line} --config sinks.toml --api-key-file sinks.key"));
-    assert!(user.run_ok(&sink("check")).contains("accepted a signed event"));
+    assert!(user.run_ok(&sink_command("check")).contains("accepted a signed event"));
     webhook.lock().is_down = true;
-    let failed_run = user.run(&sink("run --once --timeout 3s"));
+    let failed_run = user.run(&sink_command("run --once --timeout 3s"));
     assert_eq!(failed_run.status.code(), Some(4), "{}", String::from_utf8_lossy(&failed_run.stderr));
-    let status = user.run(&sink("status"));
+    let status = user.run(&sink_command("status"));
     assert!(
         status.status.code() == Some(1)
             && String::from_utf8_lossy(&status.stdout).contains("erp has been failing since")
@@ -112,19 +113,19 @@ fn webhook_receives_usage_and_invoice() {
     // The invoice reaches the usage stream shortly after it is sealed.
     while !webhook.lock().events.values().any(|event| event["data"]["number"] == "INV-000001") {
         assert!(Instant::now() < deadline + Duration::from_secs(60), "no invoice comes");
-        user.run_ok(&sink("run --once"));
+        user.run_ok(&sink_command("run --once"));
     }
-    user.run_ok(&sink("run --once"));
-    let status = parse_json(&user.run_ok(&sink("status --json")));
+    user.run_ok(&sink_command("run --once"));
+    let status = parse_json(&user.run_ok(&sink_command("status --json")));
 
     let webhook = webhook.lock();
-    let ingress =
+    let ingress_records =
         webhook.events.values().map(|event| &event["data"]).filter(|data| data["meter"] == "ingress");
     let ingress_bytes: i64 =
-        ingress.map(|data| data["quantity"].as_str().unwrap().parse::<i64>().unwrap()).sum();
-    let shop = usage["rows"].as_array().unwrap().iter().find(|row| row["tenant"] == "shop").unwrap();
+        ingress_records.map(|data| data["quantity"].as_str().unwrap().parse::<i64>().unwrap()).sum();
+    let shop_usage = usage["rows"].as_array().unwrap().iter().find(|row| row["tenant"] == "shop").unwrap();
     assert!(
-        ingress_bytes > 0 && shop["ingress"].as_str() == Some(&ingress_bytes.to_string()),
+        ingress_bytes > 0 && shop_usage["ingress"].as_str() == Some(&ingress_bytes.to_string()),
         "{ingress_bytes}: {usage}"
     );
     assert_eq!(

@@ -29,8 +29,8 @@ fn peak_memory_growth(work: impl FnOnce()) -> u64 {
     proc_status_bytes("VmHWM:").saturating_sub(initial_rss)
 }
 
-fn write_zeros(out: &mut impl Write, bytes: u64) {
-    io::copy(&mut io::repeat(0).take(bytes), out).unwrap();
+fn write_zeros(out: &mut impl Write, byte_count: u64) {
+    io::copy(&mut io::repeat(0).take(byte_count), out).unwrap();
 }
 
 fn gzip_bomb() -> Vec<u8> {
@@ -60,40 +60,45 @@ fn snappy_bomb() -> Vec<u8> {
 }
 
 #[test]
-fn bombs_and_lying_lengths_take_no_memory() {
+fn bombs_and_forged_lengths_use_bounded_memory() {
     use lz4_flex::frame::BlockSize;
     // Rerun this test alone in a child process, because memory is measured for the whole process.
     if std::env::var_os(ISOLATED_CHILD_ENV).is_none() {
         let output = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "bombs::bombs_and_lying_lengths_take_no_memory"])
+            .args(["--exact", "bombs::bombs_and_forged_lengths_use_bounded_memory"])
             .env(ISOLATED_CHILD_ENV, "1")
             .output()
             .unwrap();
-        let report = String::from_utf8_lossy(&output.stdout);
-        assert!(report.contains("ok. 1 passed"), "{report}{}", String::from_utf8_lossy(&output.stderr));
+        let child_stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            child_stdout.contains("ok. 1 passed"),
+            "{child_stdout}{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         return;
     }
     let bombs = [
         (Codec::Gzip, gzip_bomb()),
         (Codec::Snappy, snappy_bomb()),
         (Codec::Lz4, lz4_bomb(BlockSize::Max4MB)),
-        // The frame format that Kafka and Meridian write, which has its own decoding path.
+        // Kafka and Meridian write LZ4 frames with 64 KiB blocks, so these have their own decoding path.
         (Codec::Lz4, lz4_bomb(BlockSize::Max64KB)),
         (Codec::Zstd, zstd_bomb()),
     ];
     let forged_streams: [(Codec, &[u8]); 7] = [
-        // An empty stored block, which Kafka treats as the end mark.
+        // An empty uncompressed LZ4 block, which Kafka treats as the end of the frame.
         (Codec::Lz4, b"\x04\x22\x4d\x18\x60\x40\x82\0\0\0\x80\0\0\0\0"),
-        // Raw snappy that declares 4 GiB − 1, first in six bytes and then with trailing data.
+        // Two raw Snappy streams that declare 4 GiB − 1 of content: one is six bytes long, and the other has trailing
+        // data.
         (Codec::Snappy, b"\xff\xff\xff\xff\x0f\0"),
         (
             Codec::Snappy,
             b"\xff\xff\xff\xff\x0f\0aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
         ),
-        // A block with length 4 GiB − 1, and one that declares 7 MiB of content.
+        // Two framed Snappy streams: one has a block length of 4 GiB − 1, and the other declares 7 MiB of content.
         (Codec::Snappy, b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01\xff\xff\xff\xff\0"),
         (Codec::Snappy, b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01\0\0\0\x05\x80\x80\xc0\x03\0"),
-        // Zstandard with a window of 2 GiB, then a single segment of 2 TiB.
+        // Two Zstandard frames: one declares a 2 GiB decoding window, and the other a single segment of 2 TiB.
         (Codec::Zstd, b"\x28\xb5\x2f\xfd\x00\xa8\x01\x00\x00"),
         (Codec::Zstd, b"\x28\xb5\x2f\xfd\xe0\0\0\0\0\0\x02\0\0\x01\x00\x00"),
     ];

@@ -1,6 +1,6 @@
 //! Tests that batches with a valid CRC and one defect each are rejected with the matching error.
 
-use crate::common::{MINIMAL_RECORD, raw_batch, sample_batch, seal};
+use crate::common::{MINIMAL_RECORD, raw_batch, repair_header, sample_batch};
 use bytes::{BufMut, Bytes};
 use meridian_batch::layout::{
     ATTRIBUTES, BASE_OFFSET, BASE_SEQUENCE, BASE_TIMESTAMP, LAST_OFFSET_DELTA, MAX_TIMESTAMP, PRODUCER_EPOCH,
@@ -21,7 +21,7 @@ fn expect_rejected(batch: &[u8]) -> BatchError {
 fn error_with_field(byte_offset: usize, field: &[u8]) -> BatchError {
     let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
     batch[byte_offset..byte_offset + field.len()].copy_from_slice(field);
-    seal(&mut batch);
+    repair_header(&mut batch);
     expect_rejected(&batch)
 }
 
@@ -120,7 +120,7 @@ fn validates_producer_fields() {
         batch[PRODUCER_ID..PRODUCER_ID + 8].copy_from_slice(&id.to_be_bytes());
         batch[PRODUCER_EPOCH..PRODUCER_EPOCH + 2].copy_from_slice(&epoch.to_be_bytes());
         batch[BASE_SEQUENCE..BASE_SEQUENCE + 4].copy_from_slice(&sequence.to_be_bytes());
-        seal(&mut batch);
+        repair_header(&mut batch);
         batch
     };
     for (id, epoch, sequence) in [(5, -1, -1), (5, 0, -1), (5, -1, 0), (-2, -2, -2), (-2, -1, -1), (-2, 0, 0)]
@@ -136,12 +136,17 @@ fn validates_producer_fields() {
         let info = validate(&batch_with_producer(-1, epoch, sequence), &Limits::DEFAULT).unwrap();
         assert_eq!(info.producer, None);
     }
-    let max_producer = validate(&batch_with_producer(i64::MAX, i16::MAX, i32::MAX), &Limits::DEFAULT)
-        .unwrap()
-        .producer
-        .unwrap();
+    let producer_with_max_fields =
+        validate(&batch_with_producer(i64::MAX, i16::MAX, i32::MAX), &Limits::DEFAULT)
+            .unwrap()
+            .producer
+            .unwrap();
     assert_eq!(
-        (max_producer.id.0, max_producer.epoch.0, max_producer.sequence.get()),
+        (
+            producer_with_max_fields.id.0,
+            producer_with_max_fields.epoch.0,
+            producer_with_max_fields.sequence.get()
+        ),
         (i64::MAX, i16::MAX, i32::MAX)
     );
 }
@@ -211,9 +216,9 @@ fn rejects_invalid_record_field_lengths() {
         Negative { field: "length of a header's value", length: -2 }
     );
     assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, 0xff, 1])), RecordFault::HeaderKey);
-    let mut unterminated = vec![0];
-    unterminated.extend([0xff; 12]);
-    assert_eq!(record_fault(&length_prefixed(&unterminated)), Varint("timestamp delta"));
+    let mut unterminated_varint_record = vec![0];
+    unterminated_varint_record.extend([0xff; 12]);
+    assert_eq!(record_fault(&length_prefixed(&unterminated_varint_record)), Varint("timestamp delta"));
 }
 
 #[test]
@@ -239,13 +244,13 @@ fn enforces_batch_event_and_uncompressed_size_limits() {
             validate(&batch, &event_size_limits),
             Err(BatchError::EventTooLarge { index: 0, bytes: 258, limit: 100 })
         ));
-        let records = validate(&batch, &Limits::DEFAULT).unwrap().uncompressed_bytes;
-        let exact_limits = Limits { uncompressed_bytes: records, ..Limits::DEFAULT };
+        let uncompressed_len = validate(&batch, &Limits::DEFAULT).unwrap().uncompressed_bytes;
+        let exact_limits = Limits { uncompressed_bytes: uncompressed_len, ..Limits::DEFAULT };
         assert!(validate(&batch, &exact_limits).is_ok(), "{codec}: the cap itself is allowed");
-        let too_small_limits = Limits { uncompressed_bytes: records - 1, ..Limits::DEFAULT };
+        let too_small_limits = Limits { uncompressed_bytes: uncompressed_len - 1, ..Limits::DEFAULT };
         assert_eq!(
             validate(&batch, &too_small_limits),
-            Err(BatchError::Uncompressed { limit: records - 1 }),
+            Err(BatchError::Uncompressed { limit: uncompressed_len - 1 }),
             "{codec}"
         );
     }
@@ -268,7 +273,7 @@ fn rejects_invalid_compressed_streams() {
             let stream_with_tail = [&stream[..], tail].concat();
             let mut batch = sample_batch(codec)[..61].to_vec();
             batch.put_slice(&stream_with_tail);
-            seal(&mut batch);
+            repair_header(&mut batch);
             let error = expect_rejected(&batch);
             assert!(
                 matches!(error, BatchError::CompressedTail { .. } | BatchError::Decompress { .. }),
@@ -288,7 +293,7 @@ fn accepts_unframed_snappy() {
     unframed_batch.put_u8(61 << 2);
     unframed_batch.put_u16_le(records.len() as u16 - 1);
     unframed_batch.put_slice(records);
-    seal(&mut unframed_batch);
+    repair_header(&mut unframed_batch);
     let events = |batch: Bytes| decode(batch, &Limits::DEFAULT).unwrap().map(|r| r.event).collect::<Vec<_>>();
     assert_eq!(events(unframed_batch.into()), events(framed_batch));
 }
@@ -299,14 +304,14 @@ fn rejects_lz4_frames_that_kafka_cannot_read() {
     assert_eq!(valid_batch[61 + 4] & 0b0010_0000, 0b0010_0000, "independent blocks");
     let mut dependent_blocks_batch = valid_batch.to_vec();
     dependent_blocks_batch[61 + 4] &= !0b0010_0000;
-    seal(&mut dependent_blocks_batch);
+    repair_header(&mut dependent_blocks_batch);
     assert!(expect_rejected(&dependent_blocks_batch).to_string().contains("independent"));
-    let mut unterminated = valid_batch[..valid_batch.len() - 4].to_vec();
-    seal(&mut unterminated);
-    assert!(expect_rejected(&unterminated).to_string().contains("end mark"));
+    let mut unterminated_varint_record = valid_batch[..valid_batch.len() - 4].to_vec();
+    repair_header(&mut unterminated_varint_record);
+    assert!(expect_rejected(&unterminated_varint_record).to_string().contains("end mark"));
     let mut legacy_frame_batch = valid_batch.to_vec();
     legacy_frame_batch[61..65].copy_from_slice(&0x184C_2102_u32.to_le_bytes());
-    seal(&mut legacy_frame_batch);
+    repair_header(&mut legacy_frame_batch);
     assert!(expect_rejected(&legacy_frame_batch).to_string().contains("missing LZ4 frame header"));
 }
 
@@ -314,6 +319,6 @@ fn rejects_lz4_frames_that_kafka_cannot_read() {
 fn rejects_compressed_records_marked_uncompressed() {
     let mut batch = sample_batch(Codec::Zstd).to_vec();
     batch[ATTRIBUTES + 1] = 0;
-    seal(&mut batch);
+    repair_header(&mut batch);
     assert!(matches!(expect_rejected(&batch), BatchError::Record { .. }));
 }

@@ -1,6 +1,6 @@
 //! Tests interoperability with the `kafka-protocol` crate in both directions.
 
-use crate::common::{build, codecs, events, producers, sample_batch, sample_events};
+use crate::common::{build_batch, codecs, events, producers, sample_batch, sample_events};
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::records::{
     Compression, Record as KafkaRecord, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions,
@@ -10,7 +10,7 @@ use meridian_batch::{Codec, Event, Limits, Producer, decode, stamped, validate};
 use meridian_types::{LogEpoch, Offset};
 use proptest::prelude::*;
 
-fn compression(codec: Codec) -> Compression {
+fn kafka_compression(codec: Codec) -> Compression {
     match codec {
         Codec::None => Compression::None,
         Codec::Gzip => Compression::Gzip,
@@ -40,7 +40,7 @@ fn kafka_record(event: &Event, index: usize, base_offset: i64, producer: Option<
 
 fn kafka_encode(codec: Codec, records: &[KafkaRecord]) -> Bytes {
     let mut bytes = BytesMut::new();
-    let options = RecordEncodeOptions { version: 2, compression: compression(codec) };
+    let options = RecordEncodeOptions { version: 2, compression: kafka_compression(codec) };
     RecordBatchEncoder::encode(&mut bytes, records, &options).unwrap();
     bytes.freeze()
 }
@@ -65,23 +65,23 @@ proptest! {
             events.iter().enumerate().map(|(i, event)| kafka_record(event, i, base, producer)).collect();
         let batch = kafka_encode(codec, &records);
 
-        let info = validate(&batch, &Limits::DEFAULT).unwrap();
-        prop_assert_eq!(info.codec, codec);
-        prop_assert_eq!(info.events as usize, events.len());
-        prop_assert_eq!(info.producer, producer);
-        prop_assert_eq!(Some(info.max_timestamp), events.iter().map(|e| e.timestamp).max());
-        let (offsets, decoded): (Vec<_>, Vec<_>) =
+        let batch_info = validate(&batch, &Limits::DEFAULT).unwrap();
+        prop_assert_eq!(batch_info.codec, codec);
+        prop_assert_eq!(batch_info.events as usize, events.len());
+        prop_assert_eq!(batch_info.producer, producer);
+        prop_assert_eq!(Some(batch_info.max_timestamp), events.iter().map(|e| e.timestamp).max());
+        let (offsets, decoded_records): (Vec<_>, Vec<_>) =
             decode(batch, &Limits::DEFAULT).unwrap().map(|r| (r.offset.0 as i64, r.event)).unzip();
         prop_assert_eq!(offsets, (base..base + events.len() as i64).collect::<Vec<_>>());
-        prop_assert_eq!(decoded, events);
+        prop_assert_eq!(decoded_records, events);
     }
 
     #[test]
     fn kafka_protocol_decodes_our_batches(events in events(), codec in codecs(), producer in producers(), base in 0..u64::MAX / 4) {
         let events = with_unique_header_keys(events);
-        let mut batch = stamped(build(codec, producer, &events), Offset(base), LogEpoch(7));
+        let mut batch = stamped(build_batch(codec, producer, &events), Offset(base), LogEpoch(7));
         let kafka_batch = RecordBatchDecoder::decode(&mut batch).unwrap();
-        let expected: Vec<_> = events
+        let expected_records: Vec<_> = events
             .iter()
             .enumerate()
             .map(|(i, event)| KafkaRecord {
@@ -89,7 +89,7 @@ proptest! {
                 ..kafka_record(event, i, base as i64, producer)
             })
             .collect();
-        prop_assert_eq!(kafka_batch.records, expected);
+        prop_assert_eq!(kafka_batch.records, expected_records);
     }
 }
 
@@ -99,10 +99,10 @@ fn every_codec_interoperates_both_ways() {
     for codec in Codec::ALL {
         let mut batch = sample_batch(codec);
         let kafka_batch = RecordBatchDecoder::decode(&mut batch).unwrap();
-        assert_eq!(kafka_batch.compression, compression(codec));
-        let reencoded = kafka_encode(codec, &kafka_batch.records);
-        let decoded = decode(reencoded, &Limits::DEFAULT).unwrap();
-        assert_eq!(decoded.info().codec, codec);
-        assert_eq!(decoded.map(|r| r.event).collect::<Vec<_>>(), sample_events());
+        assert_eq!(kafka_batch.compression, kafka_compression(codec));
+        let reencoded_batch = kafka_encode(codec, &kafka_batch.records);
+        let decoded_records = decode(reencoded_batch, &Limits::DEFAULT).unwrap();
+        assert_eq!(decoded_records.info().codec, codec);
+        assert_eq!(decoded_records.map(|r| r.event).collect::<Vec<_>>(), sample_events());
     }
 }

@@ -1,7 +1,8 @@
 //! Properties that must hold for every batch.
 
 use crate::common::{
-    MINIMAL_RECORD, build, codecs, events, producers, raw_batch, sample_batch, sample_events, seal,
+    MINIMAL_RECORD, build_batch, codecs, events, producers, raw_batch, repair_header, sample_batch,
+    sample_events,
 };
 use bytes::Bytes;
 use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH, CRC, LEADER_EPOCH, MAGIC, MAX_TIMESTAMP};
@@ -18,8 +19,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn round_trips(events in events(), codec in codecs(), producer in producers()) {
-        let batch = build(codec, producer, &events);
+    fn events_round_trip(events in events(), codec in codecs(), producer in producers()) {
+        let batch = build_batch(codec, producer, &events);
         let info = validate(&batch, &LIMITS).unwrap();
         prop_assert_eq!(info.events as usize, events.len());
         prop_assert_eq!(info.producer, producer);
@@ -34,7 +35,7 @@ proptest! {
         events in events(), codec in codecs(), mutations in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         cut in prop::option::of(any::<prop::sample::Index>()),
     ) {
-        let mut batch = build(codec, None, &events).to_vec();
+        let mut batch = build_batch(codec, None, &events).to_vec();
         for (position, byte) in mutations {
             let position = position.index(batch.len());
             batch[position] = byte;
@@ -42,7 +43,7 @@ proptest! {
         if let Some(cut) = cut {
             batch.truncate(HEADER_BYTES + cut.index(batch.len() - HEADER_BYTES));
         }
-        seal(&mut batch);
+        repair_header(&mut batch);
         if let Ok(info) = validate(&batch, &LIMITS) {
             let records: Vec<_> = decode(batch.into(), &LIMITS).unwrap().collect();
             prop_assert_eq!(records.len(), info.events as usize);
@@ -54,31 +55,31 @@ proptest! {
     fn accept_corrects_max_timestamp(
         events in events(), codec in codecs(), declared in prop_oneof![Just(-1), any::<i64>()],
     ) {
-        let correct = build(codec, None, &events);
-        let mut sent = correct.to_vec();
-        sent[MAX_TIMESTAMP..MAX_TIMESTAMP + 8].copy_from_slice(&declared.to_be_bytes());
-        seal(&mut sent);
-        let info = validate(&correct, &LIMITS).unwrap();
-        prop_assert_eq!(accept(sent.into(), &LIMITS), Ok((correct.clone(), info)));
-        prop_assert_eq!(accept(correct.clone(), &LIMITS), Ok((correct, info)));
+        let correct_batch = build_batch(codec, None, &events);
+        let mut sent_batch = correct_batch.to_vec();
+        sent_batch[MAX_TIMESTAMP..MAX_TIMESTAMP + 8].copy_from_slice(&declared.to_be_bytes());
+        repair_header(&mut sent_batch);
+        let info = validate(&correct_batch, &LIMITS).unwrap();
+        prop_assert_eq!(accept(sent_batch.into(), &LIMITS), Ok((correct_batch.clone(), info)));
+        prop_assert_eq!(accept(correct_batch.clone(), &LIMITS), Ok((correct_batch, info)));
     }
 
     #[test]
-    fn stamping_changes_two_fields(codec in codecs(), base in 0..i64::MAX as u64 / 2, epoch: u32) {
-        let before = sample_batch(codec);
-        let mut after = before.to_vec();
-        stamp(&mut after, Offset(base), LogEpoch(epoch));
-        prop_assert_eq!(&after[8..12], &before[8..12]);
-        prop_assert_eq!(&after[16..], &before[16..]);
-        let view = BatchView::new(&after).unwrap();
+    fn stamping_changes_only_offset_and_epoch(codec in codecs(), base in 0..i64::MAX as u64 / 2, epoch: u32) {
+        let original_batch = sample_batch(codec);
+        let mut stamped_batch = original_batch.to_vec();
+        stamp(&mut stamped_batch, Offset(base), LogEpoch(epoch));
+        prop_assert_eq!(&stamped_batch[8..12], &original_batch[8..12]);
+        prop_assert_eq!(&stamped_batch[16..], &original_batch[16..]);
+        let view = BatchView::new(&stamped_batch).unwrap();
         prop_assert_eq!((view.base_offset(), view.partition_leader_epoch()), (Offset(base), LogEpoch(epoch)));
-        prop_assert_eq!(validate(&after, &LIMITS), validate(&before, &LIMITS));
+        prop_assert_eq!(validate(&stamped_batch, &LIMITS), validate(&original_batch, &LIMITS));
 
-        let shared = before.clone();
-        prop_assert_eq!(&stamped(before, Offset(base), LogEpoch(epoch))[..], &after[..]);
-        prop_assert_eq!(shared, sample_batch(codec), "those who share the bytes see no change");
+        let shared_batch = original_batch.clone();
+        prop_assert_eq!(&stamped(original_batch, Offset(base), LogEpoch(epoch))[..], &stamped_batch[..]);
+        prop_assert_eq!(shared_batch, sample_batch(codec), "those who share the bytes see no change");
 
-        let offsets: Vec<_> = decode(after.into(), &LIMITS).unwrap().map(|r| r.offset).collect();
+        let offsets: Vec<_> = decode(stamped_batch.into(), &LIMITS).unwrap().map(|r| r.offset).collect();
         prop_assert_eq!(offsets, [Offset(base), Offset(base + 1), Offset(base + 2)]);
     }
 }
@@ -102,9 +103,9 @@ fn detects_every_bit_flip_covered_by_crc() {
                 }
                 0..BATCH_LENGTH | LEADER_EPOCH..MAGIC => {
                     assert_eq!(result, Ok(info), "bit {bit}");
-                    let decoded: Vec<_> =
+                    let decoded_events: Vec<_> =
                         decode(corrupt_batch.into(), &LIMITS).unwrap().map(|r| r.event).collect();
-                    assert_eq!(decoded, events, "bit {bit}");
+                    assert_eq!(decoded_events, events, "bit {bit}");
                 }
                 BATCH_LENGTH..LEADER_EPOCH => {
                     assert!(matches!(result, Err(BatchError::Length { .. })), "bit {bit}: {result:?}");
@@ -129,7 +130,7 @@ fn rejects_truncated_or_extended_batches() {
             // The truncated batch must also be rejected after its length and CRC are corrected.
             if len >= HEADER_BYTES {
                 let mut truncated_batch = batch[..len].to_vec();
-                seal(&mut truncated_batch);
+                repair_header(&mut truncated_batch);
                 assert!(validate(&truncated_batch, &LIMITS).is_err(), "{codec} cut to {len} and sealed");
             }
         }
@@ -139,7 +140,7 @@ fn rejects_truncated_or_extended_batches() {
             "two batches are not one"
         );
         let mut extended_batch = [&batch[..], &[0]].concat();
-        seal(&mut extended_batch);
+        repair_header(&mut extended_batch);
         assert!(validate(&extended_batch, &LIMITS).is_err(), "{codec} with a byte more, sealed");
     }
 }
@@ -162,28 +163,28 @@ fn encoding_matches_golden_bytes() {
         headers: vec![],
         timestamp: Timestamp(1),
     };
-    let batch = build(Codec::None, None, &[event]);
-    let mut golden = vec![0; 8]; // baseOffset
-    golden.extend([0, 0, 0, 58]); // batchLength
-    golden.extend([0; 4]); // partitionLeaderEpoch
-    golden.push(2); // magic
-    golden.extend(&batch[CRC..ATTRIBUTES]); // crc, recomputed below
-    golden.extend([0, 0]); // attributes
-    golden.extend([0; 4]); // lastOffsetDelta
-    golden.extend([0, 0, 0, 0, 0, 0, 0, 1]); // baseTimestamp
-    golden.extend([0, 0, 0, 0, 0, 0, 0, 1]); // maxTimestamp
-    golden.extend([0xff; 14]); // producerId, producerEpoch, baseSequence
-    golden.extend([0, 0, 0, 1]); // recordsCount
-    golden.extend([16, 0, 0, 0, 2, b'k', 2, b'v', 0]);
-    seal(&mut golden);
-    assert_eq!(&batch[..], golden);
+    let batch = build_batch(Codec::None, None, &[event]);
+    let mut golden_bytes = vec![0; 8]; // baseOffset
+    golden_bytes.extend([0, 0, 0, 58]); // batchLength
+    golden_bytes.extend([0; 4]); // partitionLeaderEpoch
+    golden_bytes.push(2); // magic
+    golden_bytes.extend(&batch[CRC..ATTRIBUTES]); // crc, recomputed below
+    golden_bytes.extend([0, 0]); // attributes
+    golden_bytes.extend([0; 4]); // lastOffsetDelta
+    golden_bytes.extend([0, 0, 0, 0, 0, 0, 0, 1]); // baseTimestamp
+    golden_bytes.extend([0, 0, 0, 0, 0, 0, 0, 1]); // maxTimestamp
+    golden_bytes.extend([0xff; 14]); // producerId, producerEpoch, baseSequence
+    golden_bytes.extend([0, 0, 0, 1]); // recordsCount
+    golden_bytes.extend([16, 0, 0, 0, 2, b'k', 2, b'v', 0]);
+    repair_header(&mut golden_bytes);
+    assert_eq!(&batch[..], golden_bytes);
 }
 
 #[test]
 fn skips_compression_that_saves_nothing() {
     let event = Event { value: Some(Bytes::from_static(b"short")), ..Event::default() };
     for codec in Codec::ALL {
-        let batch = build(codec, None, std::slice::from_ref(&event));
+        let batch = build_batch(codec, None, std::slice::from_ref(&event));
         assert_eq!(validate(&batch, &LIMITS).unwrap().codec, Codec::None);
     }
 }
@@ -203,7 +204,7 @@ fn full_builder_rejects_event_and_is_unchanged() {
                 }
             };
             assert!(error.is_full(), "{error}");
-            assert_eq!(builder.events(), 4);
+            assert_eq!(builder.event_count(), 4);
             let bytes = builder.bytes();
             let batch = builder.build().unwrap();
             assert!(batch.len() <= bytes);
@@ -215,24 +216,30 @@ fn full_builder_rejects_event_and_is_unchanged() {
 #[test]
 fn builder_enforces_exact_limits() {
     let limits = Limits { event_bytes: 100, event_headers: 1, ..LIMITS };
-    let push = |event: &Event| BatchBuilder::new(Codec::None).with_limits(limits).push(event);
+    let push_to_new_builder = |event: &Event| BatchBuilder::new(Codec::None).with_limits(limits).push(event);
     let mut event = sample_events().remove(0);
     event.value = Some(Bytes::from(vec![0; 100 - 5 - 5 - 16]));
     assert_eq!(event.bytes(), 100);
-    push(&event).unwrap();
+    push_to_new_builder(&event).unwrap();
     event.key = Some(Bytes::from_static(b"key-00"));
-    assert_eq!(push(&event), Err(BatchError::EventTooLarge { index: 0, bytes: 101, limit: 100 }));
+    assert_eq!(
+        push_to_new_builder(&event),
+        Err(BatchError::EventTooLarge { index: 0, bytes: 101, limit: 100 })
+    );
     event.headers = vec![Default::default(); 2];
-    assert_eq!(push(&event), Err(BatchError::TooManyHeaders { index: 0, headers: 2, limit: 1 }));
+    assert_eq!(
+        push_to_new_builder(&event),
+        Err(BatchError::TooManyHeaders { index: 0, headers: 2, limit: 1 })
+    );
     let far_future_event = Event { timestamp: Timestamp(1 << 48), ..Event::default() };
-    assert!(matches!(push(&far_future_event), Err(BatchError::Record { .. })));
-    assert!(!push(&far_future_event).unwrap_err().is_full());
+    assert!(matches!(push_to_new_builder(&far_future_event), Err(BatchError::Record { .. })));
+    assert!(!push_to_new_builder(&far_future_event).unwrap_err().is_full());
     assert_eq!(BatchBuilder::new(Codec::None).build(), Err(BatchError::Empty(0)));
 }
 
 #[test]
 fn minimal_batch_is_valid() {
     let batch = raw_batch(0, 1, &MINIMAL_RECORD);
-    assert_eq!(&batch[..], &build(Codec::None, None, &[Event::default()])[..]);
+    assert_eq!(&batch[..], &build_batch(Codec::None, None, &[Event::default()])[..]);
     assert_eq!(validate(&batch, &LIMITS).unwrap().uncompressed_bytes, MINIMAL_RECORD.len());
 }

@@ -3,7 +3,7 @@
 #[path = "../../fuzz/harness.rs"]
 mod harness;
 
-use crate::common::{build, sample_batch, sample_events, seal};
+use crate::common::{build_batch, repair_header, sample_batch, sample_events};
 use meridian_batch::Codec;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
@@ -15,7 +15,7 @@ fn mutated_batches_pass_fuzz_checks() {
     let mut rng = StdRng::seed_from_u64(SEED);
     let mut seed_batches: Vec<Vec<u8>> =
         Codec::ALL.iter().map(|codec| sample_batch(*codec).to_vec()).collect();
-    seed_batches.push(build(Codec::None, None, &sample_events()[..1]).to_vec());
+    seed_batches.push(build_batch(Codec::None, None, &sample_events()[..1]).to_vec());
     for _ in 0..6_000 {
         let mut batch = seed_batches[rng.random_range(0..seed_batches.len())].clone();
         for _ in 0..rng.random_range(0..4) {
@@ -41,7 +41,7 @@ fn random_bytes_pass_fuzz_checks() {
         let mut bytes = vec![0; rng.random_range(0..400)];
         rng.fill_bytes(&mut bytes);
         harness::check_arbitrary_bytes(&bytes);
-        harness::round_trip(&bytes);
+        harness::check_round_trip(&bytes);
     }
 }
 
@@ -50,8 +50,8 @@ fn random_bytes_pass_fuzz_checks() {
 fn harness_and_tests_compute_same_crc() {
     let mut batch = sample_batch(Codec::Gzip).to_vec();
     batch[100] ^= 1;
-    let mut expected = batch.clone();
-    seal(&mut expected);
-    harness::seal(&mut batch);
-    assert_eq!(batch, expected);
+    let mut expected_batch = batch.clone();
+    repair_header(&mut expected_batch);
+    harness::repair_header(&mut batch);
+    assert_eq!(batch, expected_batch);
 }

@@ -4,10 +4,10 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn client_and_server_exchange_data() {
-    let pki = TestCa::new();
-    let server = client_listener(pki.issue_server_files());
+    let test_ca = TestCa::new();
+    let server = client_listener(test_ca.issue_server_files());
     for identity in [host_identity("localhost"), host_identity("127.0.0.1")] {
-        let (server_side, client_side) = connect_pair(&server, &pki.anonymous_client(), &identity).await;
+        let (server_side, client_side) = connect_pair(&server, &test_ca.anonymous_client(), &identity).await;
         let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
         assert!(server_side.is_encrypted() && server_side.certificate().is_none());
         assert!(client_side.is_http2());
@@ -15,29 +15,32 @@ async fn client_and_server_exchange_data() {
         ping_pong(&mut client_side, &mut server_side).await.unwrap();
     }
     let billing_client =
-        ClientTls::read(pki.issue("billing", &Subject::Service("billing".to_owned()))).unwrap();
+        ClientTls::read(test_ca.issue("billing", &CertificateSubject::Service("billing".to_owned())))
+            .unwrap();
     let (server_side, _connected) = connect_pair(&server, &billing_client, &host_identity("localhost")).await;
     let caller = server_side.unwrap().certificate().unwrap().names().principal();
     assert_eq!(caller.as_deref(), Some("service:billing"));
-    let admin_listener = ServerTls::read(Audience::Operators, pki.issue_server_files(), false).unwrap();
+    let admin_listener =
+        ServerTls::read(ListenerAudience::Operators, test_ca.issue_server_files(), false).unwrap();
     let (_accepted, client_side) =
-        connect_pair(&admin_listener, &pki.anonymous_client().for_http1(), &host_identity("localhost")).await;
+        connect_pair(&admin_listener, &test_ca.anonymous_client().for_http1(), &host_identity("localhost"))
+            .await;
     assert!(!client_side.unwrap().is_http2());
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejects_wrong_host_and_untrusted_server() {
-    let (pki, other_pki) = (TestCa::new(), TestCa::new());
-    let server = client_listener(pki.issue_server_files());
+    let (test_ca, other_ca) = (TestCa::new(), TestCa::new());
+    let server = client_listener(test_ca.issue_server_files());
     let (server_error, client_error) =
-        rejection_messages(&server, &pki.anonymous_client(), &host_identity("eu.example.com")).await;
+        rejection_messages(&server, &test_ca.anonymous_client(), &host_identity("eu.example.com")).await;
     assert_contains_all(
         &client_error,
         &["the server's certificate is for localhost, 127.0.0.1, not for eu.example.com"],
     );
     assert_contains_all(&server_error, &["the remote side refused", "issued for another host"]);
     let (server_error, client_error) =
-        rejection_messages(&server, &other_pki.anonymous_client(), &host_identity("localhost")).await;
+        rejection_messages(&server, &other_ca.anonymous_client(), &host_identity("localhost")).await;
     assert_contains_all(
         &client_error,
         &["the server's certificate is signed by an unknown CA (checked against the CAs in", "ca.crt"],
@@ -47,71 +50,75 @@ async fn rejects_wrong_host_and_untrusted_server() {
 
 #[tokio::test(start_paused = true)]
 async fn client_on_peer_port_gets_clear_error() {
-    let (pki, other_pki) = (TestCa::new(), TestCa::new());
-    let peer_listener = pki.node_listener(2);
-    let expected = ["this is the peer port of node 2 of cluster", "connect to its client listener"];
+    let (test_ca, other_ca) = (TestCa::new(), TestCa::new());
+    let peer_listener = test_ca.node_listener(2);
+    let expected_fragments = ["this is the peer port of node 2 of cluster", "connect to its client listener"];
     // The wrong port is reported even if the CA is untrusted too.
-    for client in [pki.anonymous_client(), other_pki.anonymous_client()] {
+    for client in [test_ca.anonymous_client(), other_ca.anonymous_client()] {
         let (_, client_error) =
             rejection_messages(&peer_listener, &client, &host_identity("localhost")).await;
-        assert_contains_all(&client_error, &expected);
+        assert_contains_all(&client_error, &expected_fragments);
     }
     let (client_io, server_io) = duplex(64 * 1024);
     let probe_result =
         tokio::join!(peer_listener.accept(server_io, client_address()), crate::probe(client_io, "localhost"))
             .1;
-    assert_contains_all(&probe_result.err().unwrap().to_string(), &expected);
+    assert_contains_all(&probe_result.err().unwrap().to_string(), &expected_fragments);
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejects_expired_and_future_certificates() {
-    let pki = TestCa::new();
-    let subject = Subject::Server(vec!["localhost".to_owned()]);
+    let test_ca = TestCa::new();
+    let subject = CertificateSubject::Server(vec!["localhost".to_owned()]);
     let expired_validity = Validity { not_before: ago(3 * DAY), not_after: ago(DAY) };
     let future_validity = Validity { not_before: from_now(DAY), not_after: from_now(2 * DAY) };
     let started_at = SystemTime::now();
-    for (validity, expected) in [(expired_validity, "expired at "), (future_validity, "is not valid before ")]
+    for (validity, expected_fragments) in
+        [(expired_validity, "expired at "), (future_validity, "is not valid before ")]
     {
-        let server = client_listener(pki.issue_with_validity("server", &subject, validity));
+        let server = client_listener(test_ca.issue_with_validity("server", &subject, validity));
         let (server_error, client_error) =
-            rejection_messages(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
-        assert_contains_all(&client_error, &["the server's certificate ", expected, "clock"]);
+            rejection_messages(&server, &test_ca.anonymous_client(), &host_identity("localhost")).await;
+        assert_contains_all(&client_error, &["the server's certificate ", expected_fragments, "clock"]);
         assert_reports_time(&client_error, started_at);
         assert_contains_all(&server_error, &["expired or not yet valid"]);
         // A client with an invalid certificate fails before the handshake.
-        let client =
-            ClientTls::read(pki.issue_with_validity("client", &Subject::Service("b".to_owned()), validity));
+        let client = ClientTls::read(test_ca.issue_with_validity(
+            "client",
+            &CertificateSubject::Service("b".to_owned()),
+            validity,
+        ));
         let (client_io, _server_io) = duplex(1024);
         let local_error =
             client.unwrap().connect(client_io, &host_identity("localhost")).await.err().unwrap().to_string();
         assert_contains_all(
             &local_error,
-            &["the certificate in ", "client.crt", expected, " (the local clock reads "],
+            &["the certificate in ", "client.crt", expected_fragments, " (the local clock reads "],
         );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_authenticate_each_other() {
-    let pki = TestCa::new();
-    let (node_1, node_2) = (pki.node_listener(1), pki.node_listener(2));
+    let test_ca = TestCa::new();
+    let (node_1, node_2) = (test_ca.node_listener(1), test_ca.node_listener(2));
     let (server_side, client_side) =
-        connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(2))).await;
+        connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node_name(2))).await;
     let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
-    assert_eq!(server_side.certificate().unwrap().names().node(), Some(node(1)));
+    assert_eq!(server_side.certificate().unwrap().names().node(), Some(node_name(1)));
     ping_pong(&mut client_side, &mut server_side).await.unwrap();
 
     let (_, client_error) =
-        rejection_messages(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(3))).await;
+        rejection_messages(&node_2, &node_1.dialer(), &ServerIdentity::Node(node_name(3))).await;
     assert_contains_all(
         &client_error,
         &["expected to reach node 3 of cluster", "but the certificate belongs to node 2 of cluster"],
     );
-    let foreign_node = NodeName { cluster: ClusterUuid(Uuid::from_u128(6)), ..node(1) };
-    let files = pki.issue("elsewhere", &Subject::Node(foreign_node));
-    let foreign_listener = ServerTls::read(Audience::Nodes(foreign_node), files, false).unwrap();
+    let foreign_node = NodeName { cluster: ClusterUuid(Uuid::from_u128(6)), ..node_name(1) };
+    let files = test_ca.issue("elsewhere", &CertificateSubject::Node(foreign_node));
+    let foreign_listener = ServerTls::read(ListenerAudience::Nodes(foreign_node), files, false).unwrap();
     let (server_error, client_error) =
-        rejection_messages(&node_2, &foreign_listener.dialer(), &ServerIdentity::Node(node(2))).await;
+        rejection_messages(&node_2, &foreign_listener.dialer(), &ServerIdentity::Node(node_name(2))).await;
     assert_contains_all(
         &server_error,
         &["the client's certificate belongs to node 1 of cluster", "but this is cluster"],
@@ -121,24 +128,28 @@ async fn nodes_authenticate_each_other() {
 
 #[tokio::test(start_paused = true)]
 async fn node_and_client_certificates_are_not_interchangeable() {
-    let pki = TestCa::new();
-    let (peer_listener, server) = (pki.node_listener(2), client_listener(pki.issue_server_files()));
+    let test_ca = TestCa::new();
+    let (peer_listener, server) = (test_ca.node_listener(2), client_listener(test_ca.issue_server_files()));
     let (server_error, client_error) =
-        rejection_messages(&peer_listener, &pki.anonymous_client(), &ServerIdentity::Node(node(2))).await;
+        rejection_messages(&peer_listener, &test_ca.anonymous_client(), &ServerIdentity::Node(node_name(2)))
+            .await;
     assert_contains_all(
         &server_error,
         &["presented no certificate, but mutual TLS is required", "tls.peer_cert"],
     );
     assert_contains_all(&client_error, &["the remote side refused", "requires a client certificate"]);
-    let service = ClientTls::read(pki.issue("billing", &Subject::Service("billing".to_owned()))).unwrap();
+    let service_client =
+        ClientTls::read(test_ca.issue("billing", &CertificateSubject::Service("billing".to_owned())))
+            .unwrap();
     let (server_error, client_error) =
-        rejection_messages(&peer_listener, &service, &ServerIdentity::Node(node(2))).await;
+        rejection_messages(&peer_listener, &service_client, &ServerIdentity::Node(node_name(2))).await;
     assert_contains_all(
         &server_error,
         &["the client's certificate is for service:billing, but this listener accepts only nodes"],
     );
     assert_contains_all(&client_error, &["node certificates are for peer listeners"]);
-    let node_cert_client = ClientTls::read(pki.issue("node-1", &Subject::Node(node(1)))).unwrap();
+    let node_cert_client =
+        ClientTls::read(test_ca.issue("node-1", &CertificateSubject::Node(node_name(1)))).unwrap();
     let (server_error, client_error) =
         rejection_messages(&server, &node_cert_client, &host_identity("localhost")).await;
     assert_contains_all(
@@ -146,10 +157,10 @@ async fn node_and_client_certificates_are_not_interchangeable() {
         &["the client's certificate belongs to node 1", "valid only on the peer listener"],
     );
     assert_contains_all(&client_error, &["node certificates are for peer listeners"]);
-    let other_pki = TestCa::new();
+    let other_ca = TestCa::new();
     let untrusted_client = ClientTls::read(TlsFiles {
-        ca: Some(pki.path("ca.crt")),
-        ..other_pki.issue("s", &Subject::Service("billing".to_owned()))
+        ca: Some(test_ca.path("ca.crt")),
+        ..other_ca.issue("s", &CertificateSubject::Service("billing".to_owned()))
     });
     let (server_error, _) =
         rejection_messages(&server, &untrusted_client.unwrap(), &host_identity("localhost")).await;
@@ -157,7 +168,7 @@ async fn node_and_client_certificates_are_not_interchangeable() {
         &server_error,
         &["the client's certificate is signed by an unknown CA (checked against the CAs in"],
     );
-    let server_cert_client = ClientTls::read(pki.issue_server_files()).unwrap();
+    let server_cert_client = ClientTls::read(test_ca.issue_server_files()).unwrap();
     let (server_error, _) =
         rejection_messages(&server, &server_cert_client, &host_identity("localhost")).await;
     assert_contains_all(
@@ -202,19 +213,21 @@ async fn plain_text_on_a_tls_port_is_answered_in_plain_text() {
 
 #[tokio::test(start_paused = true)]
 async fn tls_on_plaintext_port_is_reported_at_both_ends() {
-    let pki = TestCa::new();
-    let plaintext_listener = ServerTls::disabled(Audience::Clients);
+    let test_ca = TestCa::new();
+    let plaintext_listener = ServerTls::disabled(ListenerAudience::Clients);
     let (server_error, client_error) =
-        rejection_messages(&plaintext_listener, &pki.anonymous_client(), &host_identity("localhost")).await;
+        rejection_messages(&plaintext_listener, &test_ca.anonymous_client(), &host_identity("localhost"))
+            .await;
     assert_contains_all(&server_error, &["TLS on a plaintext port", "give this listener a certificate"]);
     assert_contains_all(&client_error, &["responded in plaintext, not TLS"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn listener_accepts_tls_and_plaintext() {
-    let pki = TestCa::new();
-    let dual_mode_listener = ServerTls::read(Audience::Clients, pki.issue_server_files(), true).unwrap();
-    for server in [dual_mode_listener.clone(), ServerTls::disabled(Audience::Clients)] {
+    let test_ca = TestCa::new();
+    let dual_mode_listener =
+        ServerTls::read(ListenerAudience::Clients, test_ca.issue_server_files(), true).unwrap();
+    for server in [dual_mode_listener.clone(), ServerTls::disabled(ListenerAudience::Clients)] {
         let (client_io, server_io) = duplex(1024);
         let mut client_io = MaybeTlsStream::plain(client_io);
         client_io.write_all(b"PRI").await.unwrap();
@@ -226,7 +239,7 @@ async fn listener_accepts_tls_and_plaintext() {
         ping_pong(&mut client_io, &mut server_io).await.unwrap();
     }
     let (server_side, client_side) =
-        connect_pair(&dual_mode_listener, &pki.anonymous_client(), &host_identity("localhost")).await;
+        connect_pair(&dual_mode_listener, &test_ca.anonymous_client(), &host_identity("localhost")).await;
     assert!(server_side.unwrap().is_encrypted() && client_side.unwrap().is_encrypted());
 }
 
@@ -244,10 +257,10 @@ async fn probe_accepts_any_ca() {
 
 #[tokio::test(start_paused = true)]
 async fn transfers_large_payload_intact() {
-    let pki = TestCa::new();
-    let server = client_listener(pki.issue_server_files());
+    let test_ca = TestCa::new();
+    let server = client_listener(test_ca.issue_server_files());
     let (server_side, client_side) =
-        connect_pair(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
+        connect_pair(&server, &test_ca.anonymous_client(), &host_identity("localhost")).await;
     let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
     let sent_bytes: Vec<u8> = (0..3_000_000u32).map(|i| (i / 3 % 251) as u8).collect();
     let write_future = async {

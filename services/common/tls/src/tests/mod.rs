@@ -14,8 +14,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use uuid::Uuid;
 
 use crate::{
-    Audience, Authority, CertificateNames, ClientTls, MaybeTlsStream, NodeName, ServerIdentity, ServerTls,
-    Subject, TlsError, TlsFiles, Validity,
+    CertificateAuthority, CertificateNames, CertificateSubject, ClientTls, ListenerAudience, MaybeTlsStream,
+    NodeName, ServerIdentity, ServerTls, TlsError, TlsFiles, Validity,
 };
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -24,7 +24,7 @@ fn client_address() -> SocketAddr {
     SocketAddr::from(([192, 0, 2, 7], 4711))
 }
 
-fn node(id: u32) -> NodeName {
+fn node_name(id: u32) -> NodeName {
     NodeName { cluster: ClusterUuid(Uuid::from_u128(5)), node: NodeId(id) }
 }
 
@@ -34,14 +34,14 @@ fn host_identity(name: &str) -> ServerIdentity {
 
 /// A CA and its files.
 struct TestCa {
-    authority: Authority,
+    authority: CertificateAuthority,
     dir: TempDir,
 }
 
 impl TestCa {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::new("example.com", Validity::lasting(365 * DAY)).unwrap();
+        let authority = CertificateAuthority::new("example.com", Validity::lasting(365 * DAY)).unwrap();
         authority.certificate_and_key().write(dir.path(), "ca").unwrap();
         Self { authority, dir }
     }
@@ -51,18 +51,21 @@ impl TestCa {
     }
 
     /// Issues a certificate that is valid for a day, and returns files that trust this CA.
-    fn issue(&self, name: &str, subject: &Subject) -> TlsFiles {
+    fn issue(&self, name: &str, subject: &CertificateSubject) -> TlsFiles {
         self.issue_with_validity(name, subject, Validity::lasting(DAY))
     }
 
-    fn issue_with_validity(&self, name: &str, subject: &Subject, validity: Validity) -> TlsFiles {
+    fn issue_with_validity(&self, name: &str, subject: &CertificateSubject, validity: Validity) -> TlsFiles {
         let files = self.authority.issue(subject, validity).unwrap().write(self.dir.path(), name).unwrap();
         TlsFiles { ca: Some(self.path("ca.crt")), ..files }
     }
 
     /// Issues the files for a client listener at localhost.
     fn issue_server_files(&self) -> TlsFiles {
-        self.issue("server", &Subject::Server(vec!["localhost".to_owned(), "127.0.0.1".to_owned()]))
+        self.issue(
+            "server",
+            &CertificateSubject::Server(vec!["localhost".to_owned(), "127.0.0.1".to_owned()]),
+        )
     }
 
     /// Returns a client that trusts this CA and presents no certificate.
@@ -71,8 +74,8 @@ impl TestCa {
     }
 
     fn node_listener(&self, id: u32) -> ServerTls {
-        let files = self.issue(&format!("node-{id}"), &Subject::Node(node(id)));
-        ServerTls::read(Audience::Nodes(node(id)), files, false).unwrap()
+        let files = self.issue(&format!("node-{id}"), &CertificateSubject::Node(node_name(id)));
+        ServerTls::read(ListenerAudience::Nodes(node_name(id)), files, false).unwrap()
     }
 
     /// Revokes the certificates in the named files.
@@ -80,13 +83,14 @@ impl TestCa {
         let revoked: Vec<CertificateNames> =
             names.iter().map(|name| CertificateNames::from_file(&self.path(name)).unwrap()).collect();
         let previous_list = std::fs::read_to_string(self.path("revoked.crl")).ok();
-        let list = self.authority.sign_revocation_list(previous_list.as_deref(), &revoked).unwrap();
-        std::fs::write(self.path("revoked.crl"), list).unwrap();
+        let revocation_list =
+            self.authority.sign_revocation_list(previous_list.as_deref(), &revoked).unwrap();
+        std::fs::write(self.path("revoked.crl"), revocation_list).unwrap();
     }
 }
 
 fn client_listener(files: TlsFiles) -> ServerTls {
-    ServerTls::read(Audience::Clients, files, false).unwrap()
+    ServerTls::read(ListenerAudience::Clients, files, false).unwrap()
 }
 
 type ConnectResult = Result<MaybeTlsStream<DuplexStream>, TlsError>;
@@ -158,6 +162,6 @@ fn assert_reports_time(text: &str, since: SystemTime) {
     assert!((earliest.as_str()..=latest.as_str()).contains(&&reported_time[..earliest.len()]), "{text}");
 }
 
-fn write(file: &Path, text: &str) {
+fn write_file(file: &Path, text: &str) {
     std::fs::write(file, text).unwrap();
 }

@@ -5,24 +5,24 @@ use rustls::HandshakeKind;
 use super::*;
 
 /// Returns the CA's certificate in PEM form.
-fn ca_pem(pki: &TestCa) -> String {
-    std::fs::read_to_string(pki.path("ca.crt")).unwrap()
+fn ca_pem(test_ca: &TestCa) -> String {
+    std::fs::read_to_string(test_ca.path("ca.crt")).unwrap()
 }
 
 /// Waits up to five seconds for an idle connection to fail, and returns the error.
 async fn wait_for_close_error(stream: &mut MaybeTlsStream<DuplexStream>) -> String {
-    let read = tokio::time::timeout(Duration::from_secs(5), stream.read_u8()).await;
-    read.expect("the connection should close within the timeout").unwrap_err().to_string()
+    let read_result = tokio::time::timeout(Duration::from_secs(5), stream.read_u8()).await;
+    read_result.expect("the connection should close within the timeout").unwrap_err().to_string()
 }
 
 #[tokio::test(start_paused = true)]
 async fn reloads_certificates_repeatedly_without_failure() {
-    let pki = TestCa::new();
-    let (server, client) = (client_listener(pki.issue_server_files()), pki.anonymous_client());
+    let test_ca = TestCa::new();
+    let (server, client) = (client_listener(test_ca.issue_server_files()), test_ca.anonymous_client());
     let (server_side, client_side) = connect_pair(&server, &client, &host_identity("localhost")).await;
     let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
     for count in 1..=100 {
-        pki.issue_server_files();
+        test_ca.issue_server_files();
         assert_eq!(server.refresh(), Ok(true));
         assert_eq!(server.refresh(), Ok(false));
         ping_pong(&mut client_side, &mut server_side).await.unwrap();
@@ -35,21 +35,21 @@ async fn reloads_certificates_repeatedly_without_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn mismatched_key_keeps_old_certificate() {
-    let pki = TestCa::new();
-    let server = client_listener(pki.issue_server_files());
+    let test_ca = TestCa::new();
+    let server = client_listener(test_ca.issue_server_files());
     let initial_status = server.status();
-    let other_files = pki.issue("other", &Subject::Server(vec!["localhost".to_owned()]));
-    std::fs::copy(other_files.certificate.unwrap(), pki.path("server.crt")).unwrap();
+    let other_files = test_ca.issue("other", &CertificateSubject::Server(vec!["localhost".to_owned()]));
+    std::fs::copy(other_files.certificate.unwrap(), test_ca.path("server.crt")).unwrap();
     assert!(matches!(server.refresh(), Err(TlsError::KeyMismatch { .. })));
     assert_eq!(server.status(), initial_status, "the other file may come in a moment");
     assert!(server.refresh().is_err() && server.refresh().is_err());
     assert_eq!(server.status(), crate::TlsStatus { failed_reloads: 1, ..initial_status }, "one failure");
     let (server_side, client_side) =
-        connect_pair(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
+        connect_pair(&server, &test_ca.anonymous_client(), &host_identity("localhost")).await;
     assert!(server_side.is_ok() && client_side.is_ok());
-    std::fs::copy(other_files.key.unwrap(), pki.path("server.key")).unwrap();
+    std::fs::copy(other_files.key.unwrap(), test_ca.path("server.key")).unwrap();
     assert_eq!(server.refresh(), Ok(true));
-    std::fs::remove_file(pki.path("server.key")).unwrap();
+    std::fs::remove_file(test_ca.path("server.key")).unwrap();
     assert!(matches!(server.refresh(), Err(TlsError::Read { .. })));
 }
 
@@ -57,15 +57,15 @@ async fn mismatched_key_keeps_old_certificate() {
 async fn ca_rotation_disconnects_clients_of_removed_ca() {
     let (old_pki, new_pki) = (TestCa::new(), TestCa::new());
     let server = client_listener(old_pki.issue_server_files());
-    let client_from = |pki: &TestCa| {
-        let files = pki.issue("billing", &Subject::Service("billing".to_owned()));
+    let create_client = |test_ca: &TestCa| {
+        let files = test_ca.issue("billing", &CertificateSubject::Service("billing".to_owned()));
         ClientTls::read(TlsFiles { ca: Some(old_pki.path("trusted.crt")), ..files }).unwrap()
     };
-    write(&old_pki.path("trusted.crt"), &ca_pem(&old_pki));
-    let (old_client, new_client) = (client_from(&old_pki), client_from(&new_pki));
+    write_file(&old_pki.path("trusted.crt"), &ca_pem(&old_pki));
+    let (old_client, new_client) = (create_client(&old_pki), create_client(&new_pki));
     let host = host_identity("localhost");
 
-    write(&old_pki.path("ca.crt"), &format!("{}{}", ca_pem(&old_pki), ca_pem(&new_pki)));
+    write_file(&old_pki.path("ca.crt"), &format!("{}{}", ca_pem(&old_pki), ca_pem(&new_pki)));
     assert_eq!(server.refresh(), Ok(true));
     let (server_side, client_side) = connect_pair(&server, &old_client, &host).await;
     let (mut old_server_side, mut old_client_side) = (server_side.unwrap(), client_side.unwrap());
@@ -80,7 +80,7 @@ async fn ca_rotation_disconnects_clients_of_removed_ca() {
     assert!(resumed_server_side.certificate().is_some(), "it is known who resumes");
     ping_pong(&mut resumed_client_side, &mut resumed_server_side).await.unwrap();
 
-    write(&old_pki.path("ca.crt"), &ca_pem(&new_pki));
+    write_file(&old_pki.path("ca.crt"), &ca_pem(&new_pki));
     assert_eq!(server.refresh(), Ok(true));
     assert_contains_all(
         &wait_for_close_error(&mut old_server_side).await,
@@ -98,24 +98,24 @@ async fn ca_rotation_disconnects_clients_of_removed_ca() {
 
 #[tokio::test(start_paused = true)]
 async fn revocation_closes_and_blocks_connections() {
-    let pki = TestCa::new();
+    let test_ca = TestCa::new();
     let start_node = |id: u32| {
-        let files = pki.issue(&format!("node-{id}"), &Subject::Node(node(id)));
-        let files = TlsFiles { crl: Some(pki.path("revoked.crl")), ..files };
-        ServerTls::read(Audience::Nodes(node(id)), files, false).unwrap()
+        let files = test_ca.issue(&format!("node-{id}"), &CertificateSubject::Node(node_name(id)));
+        let files = TlsFiles { crl: Some(test_ca.path("revoked.crl")), ..files };
+        ServerTls::read(ListenerAudience::Nodes(node_name(id)), files, false).unwrap()
     };
-    pki.issue("early", &Subject::Node(node(9)));
-    pki.revoke(&["early.crt"]);
+    test_ca.issue("early", &CertificateSubject::Node(node_name(9)));
+    test_ca.revoke(&["early.crt"]);
     let (node_1, node_2, node_3) = (start_node(1), start_node(2), start_node(3));
     let (server_side, client_side) =
-        connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(2))).await;
+        connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node_name(2))).await;
     let (mut stream_from_node_1, mut stream_to_node_2) = (server_side.unwrap(), client_side.unwrap());
     let (server_side, client_side) =
-        connect_pair(&node_3, &node_2.dialer(), &ServerIdentity::Node(node(3))).await;
+        connect_pair(&node_3, &node_2.dialer(), &ServerIdentity::Node(node_name(3))).await;
     let (_from_two, mut stream_to_node_3) = (server_side.unwrap(), client_side.unwrap());
     ping_pong(&mut stream_to_node_2, &mut stream_from_node_1).await.unwrap();
 
-    pki.revoke(&["node-1.crt", "node-3.crt"]);
+    test_ca.revoke(&["node-1.crt", "node-3.crt"]);
     assert_eq!(node_2.refresh(), Ok(true));
     assert_contains_all(
         &wait_for_close_error(&mut stream_from_node_1).await,
@@ -126,23 +126,23 @@ async fn revocation_closes_and_blocks_connections() {
         &["the server's certificate is revoked"],
     );
     let (server_error, client_error) =
-        rejection_messages(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(2))).await;
+        rejection_messages(&node_2, &node_1.dialer(), &ServerIdentity::Node(node_name(2))).await;
     assert_contains_all(&server_error, &["the client's certificate is revoked; issue a new certificate"]);
     assert_contains_all(&client_error, &["the presented certificate is revoked"]);
     let (_, client_error) =
-        rejection_messages(&node_3, &node_2.dialer(), &ServerIdentity::Node(node(3))).await;
+        rejection_messages(&node_3, &node_2.dialer(), &ServerIdentity::Node(node_name(3))).await;
     assert_contains_all(&client_error, &["the server's certificate is revoked"]);
     assert_eq!(node_1.refresh(), Ok(true), "who is revoked reads it too");
 }
 
 #[tokio::test]
 async fn a_connection_ends_when_its_certificate_expires() {
-    let pki = TestCa::new();
-    let server = client_listener(pki.issue_server_files());
+    let test_ca = TestCa::new();
+    let server = client_listener(test_ca.issue_server_files());
     let short_validity = Validity { not_before: ago(DAY), not_after: from_now(Duration::from_millis(1500)) };
-    let client = ClientTls::read(pki.issue_with_validity(
+    let client = ClientTls::read(test_ca.issue_with_validity(
         "billing",
-        &Subject::Service("billing".to_owned()),
+        &CertificateSubject::Service("billing".to_owned()),
         short_validity,
     ));
     let (server_side, client_side) =

@@ -23,7 +23,7 @@ use crate::Effect;
 
 /// Records that damage may have destroyed the log's frames from some seq on, and how far recovery has got.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Doubt {
+pub(super) struct LogDoubt {
     first_seq: Seq,
     /// Whether placement has reported the latest epoch.
     knows_latest_epoch: bool,
@@ -32,18 +32,19 @@ pub(super) struct Doubt {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DoubtStage {
-    /// The doubt is not persisted yet, but recovery would find the same damage again after a restart.
+    /// The volume has no record yet that frames may be missing, but recovery would find the same damage again after a
+    /// restart.
     Unwritten,
-    /// The doubt record has been submitted to the volume.
+    /// The record that frames may be missing has been submitted to the volume.
     Written,
-    /// The record that clears the doubt is submitted, but not yet synced.
+    /// The record that the log is complete again is submitted, but not yet synced.
     Clearing,
 }
 
 impl Replica {
     /// Marks the frames starting at `from` as possibly missing or stale.
     pub fn set_doubt(&mut self, first_seq: Seq) {
-        let doubt = self.doubt.get_or_insert(Doubt {
+        let doubt = self.doubt.get_or_insert(LogDoubt {
             first_seq,
             knows_latest_epoch: false,
             stage: DoubtStage::Unwritten,
@@ -61,8 +62,8 @@ impl Replica {
         self.doubt.map(|doubt| doubt.first_seq)
     }
 
-    /// Returns the first seq in doubt, if it must be written again with every frame, so that losing one write round
-    /// cannot lose it.
+    /// Returns the first seq that may be missing, if the volume must record it. It is written again with every frame,
+    /// so that one lost disk write cannot erase the record.
     pub fn doubt_to_write(&self) -> Option<Seq> {
         self.doubt.filter(|doubt| doubt.stage == DoubtStage::Written).map(|doubt| doubt.first_seq)
     }
@@ -76,19 +77,19 @@ impl Replica {
         !self.promise_maybe_lost && self.doubt.is_none_or(|doubt| doubt.knows_latest_epoch)
     }
 
-    /// Promises the latest epoch that placement has started, and persists the promise. This covers any lost promise,
-    /// because none can be higher.
+    /// Persists a promise for the epoch of the shard's latest election. This replaces any promise lost to damage,
+    /// because no earlier promise can be higher.
     pub(super) fn on_latest_epoch(&mut self, epoch: LeaderEpoch, never_led: bool, out: &mut Vec<Effect>) {
-        let was_maybe_lost = std::mem::take(&mut self.promise_maybe_lost);
+        let promise_was_maybe_lost = std::mem::take(&mut self.promise_maybe_lost);
         let Some(doubt) = &mut self.doubt else {
-            if was_maybe_lost {
+            if promise_was_maybe_lost {
                 self.renew_promise(epoch, out);
             }
             return;
         };
         doubt.knows_latest_epoch = true;
-        // A shard that never had a leader cannot have lost frames. Mirrors are excluded, because they may have been
-        // written under another placement group.
+        // A shard that never had a leader cannot have lost frames. This does not hold for a mirror, which may have
+        // been written under another placement group.
         if never_led && self.kind == ShardKind::Origin && self.log_end().seq == Seq::ZERO {
             self.discard_doubtful_frames(out);
         }
@@ -101,7 +102,7 @@ impl Replica {
         } else {
             self.write_promise(out);
         }
-        if let Some(fence_epoch) = self.deferred_fence.take() {
+        if let Some(fence_epoch) = self.deferred_fence_epoch.take() {
             self.on_fence(fence_epoch, out);
         }
     }
@@ -116,8 +117,8 @@ impl Replica {
         }
     }
 
-    /// Truncates after the last good frame and clears the doubt immediately. This is safe for a mirror's leader, which
-    /// refetches from the origin, and for a shard that never had a leader.
+    /// Truncates a damaged log after its last good frame, and trusts the log again immediately. This is safe for a
+    /// mirror's leader, which refetches from the origin, and for a shard that never had a leader.
     pub(super) fn discard_doubtful_frames(&mut self, out: &mut Vec<Effect>) {
         if self.doubt.is_some() {
             self.persist_doubt(out);
@@ -126,20 +127,19 @@ impl Replica {
         }
     }
 
-    /// Writes the record that ends the doubt, once this follower has caught up with its leader and so cannot lack
-    /// frames.
+    /// Writes the record that a damaged log is complete again, once this follower has caught up with its leader.
     pub(super) fn clear_doubt_if_caught_up(&mut self, out: &mut Vec<Effect>) {
         let is_follower = matches!(self.role, Role::Follower(_));
-        let caught_up = is_follower && self.has_caught_up();
+        let is_caught_up = is_follower && self.has_caught_up();
         if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == DoubtStage::Written)
-            && caught_up
+            && is_caught_up
         {
             doubt.stage = DoubtStage::Clearing;
             out.push(Effect::WriteDoubt { from: None });
         }
     }
 
-    /// Marks the log as trustworthy again, once the record that ends the doubt is synced.
+    /// Marks a damaged log as trustworthy again, once the record of its recovery is synced.
     pub(super) fn on_doubt_cleared(&mut self) {
         self.doubt = self.doubt.filter(|doubt| doubt.stage != DoubtStage::Clearing);
     }

@@ -30,23 +30,23 @@ enum VolumeEntry {
 
 /// The state that survives a restart.
 #[derive(Default)]
-struct Disk {
+struct PersistedState {
     log: Vec<Frame>,
-    promised: LeaderEpoch,
-    doubt: Option<Seq>,
+    promised_epoch: LeaderEpoch,
+    doubt_from: Option<Seq>,
     /// The first seq that recovery would report as missing.
     damaged_from: Option<Seq>,
-    applied: Seq,
+    applied_seq: Seq,
 }
 
-struct Node {
+struct SimNode {
     id: NodeId,
     boot: u64,
     replica: Replica,
     /// The node's log, including unsynced frames.
     log: Vec<Frame>,
     unsynced_entries: Vec<VolumeEntry>,
-    disk: Disk,
+    disk: PersistedState,
     /// The leader epoch and next seq for each follower that this node feeds.
     feeds: BTreeMap<NodeId, (LeaderEpoch, Seq)>,
 }
@@ -70,25 +70,25 @@ struct FenceReply {
 struct Coverage {
     damaged_restarts: u64,
     committed_frame_losses: u64,
-    promise_lost: u64,
+    lost_promises: u64,
     doubts_written: u64,
     doubts_cleared: u64,
     leaders_elected: u64,
-    led_after_doubt: u64,
+    elected_after_damage: u64,
     committed_frames: u64,
 }
 
 struct SimCluster {
     seed: u64,
     rng: Rng,
-    nodes: Vec<Node>,
+    nodes: Vec<SimNode>,
     in_flight: Vec<(usize, u64, NodeId, NetworkMessage)>,
     latest_epoch: LeaderEpoch,
     fence_replies: BTreeMap<NodeId, FenceReply>,
     elections: Vec<Election>,
     /// The chain hashes of all frames that any leader has committed.
     committed_chain_hashes: Vec<ChainHash>,
-    ever_doubted: [bool; NODE_COUNT],
+    was_ever_damaged: [bool; NODE_COUNT],
     coverage: Coverage,
 }
 
@@ -97,9 +97,9 @@ fn log_point_of(frame: &Frame) -> LogPoint {
     LogPoint { seq: header.seq, epoch: header.log_epoch, chain_hash: header.chain_hash }
 }
 
-fn open_replica(id: NodeId, boot: u64, disk: &Disk) -> Replica {
-    let applied = disk.applied.0.checked_sub(1).map(|index| {
-        let header = disk.log[index as usize].header;
+fn open_replica(id: NodeId, boot: u64, disk: &PersistedState) -> Replica {
+    let applied = disk.applied_seq.0.checked_sub(1).map(|node_index| {
+        let header = disk.log[node_index as usize].header;
         AppliedMark {
             seq: header.seq,
             log_epoch: header.log_epoch,
@@ -108,17 +108,17 @@ fn open_replica(id: NodeId, boot: u64, disk: &Disk) -> Replica {
         }
     });
     let mut next_offsets = BTreeMap::new();
-    for frame in &disk.log[..disk.applied.0 as usize] {
+    for frame in &disk.log[..disk.applied_seq.0 as usize] {
         if frame.header.kind == FrameKind::Events {
             next_offsets.insert((frame.header.stream, frame.header.partition), frame.header.next_offset());
         }
     }
-    let recovery = Recovery { applied, next_offsets, promised_epoch: disk.promised };
+    let recovery = RecoveredState { applied, next_offsets, promised_epoch: disk.promised_epoch };
     let mut replica = Replica::recover(SHARD, id, Boot(boot), ShardKind::Origin, recovery, 16);
-    for frame in &disk.log[disk.applied.0 as usize..] {
+    for frame in &disk.log[disk.applied_seq.0 as usize..] {
         replica.replay(frame).expect("stored frames should be contiguous");
     }
-    for from in [disk.doubt, disk.damaged_from].into_iter().flatten() {
+    for from in [disk.doubt_from, disk.damaged_from].into_iter().flatten() {
         replica.set_doubt(from);
     }
     replica
@@ -126,13 +126,13 @@ fn open_replica(id: NodeId, boot: u64, disk: &Disk) -> Replica {
 
 impl SimCluster {
     fn new(seed: u64, coverage: Coverage) -> Self {
-        let nodes = (1..=NODE_COUNT as u32).map(|id| Node {
+        let nodes = (1..=NODE_COUNT as u32).map(|id| SimNode {
             id: NodeId(id),
             boot: 1,
-            replica: open_replica(NodeId(id), 1, &Disk::default()),
+            replica: open_replica(NodeId(id), 1, &PersistedState::default()),
             log: Vec::new(),
             unsynced_entries: Vec::new(),
-            disk: Disk::default(),
+            disk: PersistedState::default(),
             feeds: BTreeMap::new(),
         });
         Self {
@@ -144,7 +144,7 @@ impl SimCluster {
             fence_replies: BTreeMap::new(),
             elections: Vec::new(),
             committed_chain_hashes: Vec::new(),
-            ever_doubted: [false; NODE_COUNT],
+            was_ever_damaged: [false; NODE_COUNT],
             coverage,
         }
     }
@@ -154,20 +154,21 @@ impl SimCluster {
         ReplicaSet { version: SetVersion(1), members }
     }
 
-    fn step(&mut self, index: usize, input: Input) {
+    fn step(&mut self, node_index: usize, input: Input) {
         let now = Timestamp(1_000_000);
         let mut out = Vec::new();
-        let previous_leader_epoch = self.nodes[index].replica.leader_epoch();
-        self.nodes[index].replica.step(input, now, &mut out);
+        let previous_leader_epoch = self.nodes[node_index].replica.leader_epoch();
+        self.nodes[node_index].replica.step(input, now, &mut out);
         for effect in out {
-            self.execute(index, effect);
+            self.execute(node_index, effect);
         }
-        let node = &self.nodes[index];
+        let node = &self.nodes[node_index];
         let current_leader_epoch = node.replica.leader_epoch();
         if current_leader_epoch.is_some() && current_leader_epoch != previous_leader_epoch {
             // Invariant: a new leader has every committed frame.
-            let missing_frame = (self.committed_chain_hashes.iter().enumerate())
-                .find(|(i, chain)| node.log.get(*i).is_none_or(|frame| frame.header.chain_hash != **chain));
+            let missing_frame = (self.committed_chain_hashes.iter().enumerate()).find(|(i, chain_hash)| {
+                node.log.get(*i).is_none_or(|frame| frame.header.chain_hash != **chain_hash)
+            });
             assert!(
                 missing_frame.is_none(),
                 "seed {}: {} leads in {current_leader_epoch:?} without committed frame {:?}",
@@ -176,28 +177,34 @@ impl SimCluster {
                 missing_frame.map(|(i, _)| i + 1)
             );
             self.coverage.leaders_elected += 1;
-            self.coverage.led_after_doubt += u64::from(self.ever_doubted[index]);
+            self.coverage.elected_after_damage += u64::from(self.was_ever_damaged[node_index]);
         }
         // Check only the frames already in `node.log`, because a nested step can run before the outer step's appends
         // are executed.
-        let committed = node.log.len().min(node.replica.marks().committed.0 as usize);
-        for i in 0..committed {
-            let chain = node.log[i].header.chain_hash;
+        let committed_count = node.log.len().min(node.replica.marks().committed.0 as usize);
+        for i in 0..committed_count {
+            let chain_hash = node.log[i].header.chain_hash;
             match self.committed_chain_hashes.get(i) {
                 Some(existing) => {
-                    assert_eq!(*existing, chain, "seed {}: two frames {} are committed", self.seed, i + 1)
+                    assert_eq!(
+                        *existing,
+                        chain_hash,
+                        "seed {}: two frames {} are committed",
+                        self.seed,
+                        i + 1
+                    )
                 }
                 None => {
                     assert!(current_leader_epoch.is_some(), "seed {}: only a leader commits", self.seed);
-                    self.committed_chain_hashes.push(chain);
+                    self.committed_chain_hashes.push(chain_hash);
                     self.coverage.committed_frames += 1;
                 }
             }
         }
     }
 
-    fn execute(&mut self, index: usize, effect: Effect) {
-        let node = &mut self.nodes[index];
+    fn execute(&mut self, node_index: usize, effect: Effect) {
+        let node = &mut self.nodes[node_index];
         match effect {
             Effect::Append(frame) => {
                 node.log.push(frame.clone());
@@ -214,10 +221,10 @@ impl SimCluster {
             }
             Effect::Promise(promise) => node.unsynced_entries.push(VolumeEntry::Promise(promise.epoch)),
             Effect::WriteDoubt { from } => {
-                self.ever_doubted[index] = true;
+                self.was_ever_damaged[node_index] = true;
                 self.coverage.doubts_written += u64::from(from.is_some());
                 self.coverage.doubts_cleared += u64::from(from.is_none());
-                self.nodes[index].unsynced_entries.push(VolumeEntry::Doubt(from));
+                self.nodes[node_index].unsynced_entries.push(VolumeEntry::Doubt(from));
             }
             Effect::RespondToFence(FenceResponse::Promised { epoch, end, doubt_from }) => {
                 if epoch == self.latest_epoch {
@@ -226,14 +233,14 @@ impl SimCluster {
                 }
             }
             Effect::Apply { through } => {
-                self.step(index, Input::Applied(through));
+                self.step(node_index, Input::Applied(through));
             }
             Effect::Send { to, message } => {
                 let (from, to) = (node.id, to.0 as usize - 1);
                 let boot = self.nodes[to].boot;
                 self.in_flight.push((to, boot, from, NetworkMessage::Replica(message)));
             }
-            Effect::Feed { to, epoch, after } => drop(node.feeds.insert(to, (epoch, after.next()))),
+            Effect::StartFeeding { to, epoch, after } => drop(node.feeds.insert(to, (epoch, after.next()))),
             Effect::StopFeeding => node.feeds.clear(),
             Effect::Fault(error) => panic!("seed {}: {} is faulted: {error}", self.seed, node.id),
             Effect::RespondToFence(FenceResponse::Rejected { .. })
@@ -244,50 +251,53 @@ impl SimCluster {
     }
 
     /// Syncs a random prefix of the volume's queue, and reports it to the replica.
-    fn sync_volume(&mut self, index: usize) {
-        let count = self.nodes[index].unsynced_entries.len();
-        let count = if self.rng.random_bool(0.5) { count } else { self.rng.random_range(0..=count) };
-        let entries: Vec<VolumeEntry> = self.nodes[index].unsynced_entries.drain(..count).collect();
-        let disk = &mut self.nodes[index].disk;
+    fn sync_volume(&mut self, node_index: usize) {
+        let synced_count = self.nodes[node_index].unsynced_entries.len();
+        let synced_count =
+            if self.rng.random_bool(0.5) { synced_count } else { self.rng.random_range(0..=synced_count) };
+        let entries: Vec<VolumeEntry> =
+            self.nodes[node_index].unsynced_entries.drain(..synced_count).collect();
+        let disk = &mut self.nodes[node_index].disk;
         let mut inputs = Vec::new();
         for entry in entries {
             match entry {
                 VolumeEntry::Frame(frame) => {
                     let LogPoint { seq, chain_hash, .. } = log_point_of(&frame);
                     disk.log.push(frame);
-                    inputs.push(Input::Flushed { seq, chain: chain_hash });
+                    inputs.push(Input::Flushed { seq, chain_hash });
                 }
                 VolumeEntry::Truncation(after) => {
                     disk.log.truncate(after.seq.0 as usize);
-                    inputs.push(Input::Flushed { seq: after.seq, chain: after.chain_hash });
+                    inputs.push(Input::Flushed { seq: after.seq, chain_hash: after.chain_hash });
                 }
                 VolumeEntry::Promise(epoch) => {
-                    disk.promised = epoch;
+                    disk.promised_epoch = epoch;
                     inputs.push(Input::Promised { epoch });
                 }
                 VolumeEntry::Doubt(Some(from)) => {
-                    disk.doubt = Some(disk.doubt.map_or(from, |existing| existing.min(from)));
+                    disk.doubt_from = Some(disk.doubt_from.map_or(from, |existing| existing.min(from)));
                     disk.damaged_from = None;
                 }
                 VolumeEntry::Doubt(None) => {
-                    disk.doubt = None;
+                    disk.doubt_from = None;
                     inputs.push(Input::DoubtCleared);
                 }
             }
         }
         for input in inputs {
-            self.step(index, input);
+            self.step(node_index, input);
         }
     }
 
     /// Restarts a node. With `damage`, its disk loses the end of the log and possibly its promises.
-    fn restart(&mut self, index: usize, damage: bool) {
+    fn restart(&mut self, node_index: usize, damage: bool) {
         let committed = self.committed_chain_hashes.len() as u64;
-        let node = &mut self.nodes[index];
+        let node = &mut self.nodes[node_index];
         let applied = node.replica.marks().applied;
-        node.disk.applied = Seq(self.rng.random_range(node.disk.applied.0..=applied.0));
+        node.disk.applied_seq = Seq(self.rng.random_range(node.disk.applied_seq.0..=applied.0));
         if damage {
-            let surviving_frames = self.rng.random_range(node.disk.applied.0..=node.disk.log.len() as u64);
+            let surviving_frames =
+                self.rng.random_range(node.disk.applied_seq.0..=node.disk.log.len() as u64);
             self.coverage.damaged_restarts += 1;
             self.coverage.committed_frame_losses +=
                 u64::from(surviving_frames < committed.min(node.disk.log.len() as u64));
@@ -295,8 +305,8 @@ impl SimCluster {
             let from = Seq(surviving_frames).next();
             node.disk.damaged_from = Some(node.disk.damaged_from.map_or(from, |existing| existing.min(from)));
             if self.rng.random_bool(0.5) {
-                self.coverage.promise_lost += 1;
-                node.disk.promised = LeaderEpoch(0);
+                self.coverage.lost_promises += 1;
+                node.disk.promised_epoch = LeaderEpoch(0);
             }
         }
         node.boot += 1;
@@ -305,15 +315,15 @@ impl SimCluster {
         node.log = node.disk.log.clone();
         node.replica = open_replica(node.id, node.boot, &node.disk);
         let boot = node.boot;
-        self.in_flight.retain(|(to, target_boot, ..)| *to != index || *target_boot == boot);
+        self.in_flight.retain(|(to, target_boot, ..)| *to != node_index || *target_boot == boot);
     }
 
     fn deliver_random_message(&mut self) {
         if self.in_flight.is_empty() {
             return;
         }
-        let choice = self.rng.random_range(0..self.in_flight.len().min(6));
-        let (to, _, from, event) = self.in_flight.remove(choice);
+        let message_index = self.rng.random_range(0..self.in_flight.len().min(6));
+        let (to, _, from, event) = self.in_flight.remove(message_index);
         match event {
             NetworkMessage::Replica(message) => {
                 let applied_point = self.nodes[to].replica.required_lookup(&message).map(|(seq, epoch)| {
@@ -328,8 +338,8 @@ impl SimCluster {
         }
     }
 
-    fn feed_followers(&mut self, index: usize) {
-        let node = &mut self.nodes[index];
+    fn feed_followers(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
         let committed = node.replica.marks().committed;
         let mut messages = Vec::new();
         for (to, (epoch, next_seq)) in &mut node.feeds {
@@ -342,13 +352,13 @@ impl SimCluster {
             messages.push((*to, message));
         }
         for (to, message) in messages {
-            self.execute(index, Effect::Send { to, message });
+            self.execute(node_index, Effect::Send { to, message });
         }
     }
 
-    fn send_from_placement(&mut self, index: usize, event: NetworkMessage) {
-        let boot = self.nodes[index].boot;
-        self.in_flight.push((index, boot, NodeId(0), event));
+    fn send_from_placement(&mut self, node_index: usize, event: NetworkMessage) {
+        let boot = self.nodes[node_index].boot;
+        self.in_flight.push((node_index, boot, NodeId(0), event));
     }
 
     /// Runs one random placement action: start an epoch, fence, elect or announce. Messages may be lost or repeated.
@@ -360,9 +370,9 @@ impl SimCluster {
                 self.fence_replies.clear();
             }
             1..=9 if !has_leader => {
-                let index = self.rng.random_range(0..NODE_COUNT);
-                self.report_latest_epoch(index);
-                self.send_from_placement(index, NetworkMessage::Fence(self.latest_epoch));
+                let node_index = self.rng.random_range(0..NODE_COUNT);
+                self.report_latest_epoch(node_index);
+                self.send_from_placement(node_index, NetworkMessage::Fence(self.latest_epoch));
             }
             10..=19 if !has_leader => {
                 let has_majority = |candidate: &FenceReply| {
@@ -385,51 +395,54 @@ impl SimCluster {
             _ if !self.elections.is_empty() => {
                 // Usually announce the latest election, but sometimes an old one.
                 let latest_index = self.elections.len() - 1;
-                let choice = if self.rng.random_bool(0.8) {
+                let message_index = if self.rng.random_bool(0.8) {
                     latest_index
                 } else {
                     self.rng.random_range(0..=latest_index)
                 };
-                let index = self.rng.random_range(0..NODE_COUNT);
-                self.report_latest_epoch(index);
-                self.send_from_placement(index, NetworkMessage::Elected(self.elections[choice].clone()));
+                let node_index = self.rng.random_range(0..NODE_COUNT);
+                self.report_latest_epoch(node_index);
+                self.send_from_placement(
+                    node_index,
+                    NetworkMessage::Elected(self.elections[message_index].clone()),
+                );
             }
             _ => {}
         }
     }
 
     /// Reports the latest epoch to the replica, if it is waiting for it.
-    fn report_latest_epoch(&mut self, index: usize) {
-        if self.nodes[index].replica.awaits_latest_epoch() {
+    fn report_latest_epoch(&mut self, node_index: usize) {
+        if self.nodes[node_index].replica.awaits_latest_epoch() {
             let (epoch, never_led) = (self.latest_epoch, self.elections.is_empty());
-            self.step(index, Input::LatestEpoch { epoch, never_led });
+            self.step(node_index, Input::LatestEpoch { epoch, never_led });
         }
     }
 
     fn run(&mut self) {
         for _ in 0..STEPS_PER_SEED {
-            let index = self.rng.random_range(0..NODE_COUNT);
+            let node_index = self.rng.random_range(0..NODE_COUNT);
             match self.rng.random_range(0..400) {
                 0..=159 => self.deliver_random_message(),
-                160..=239 => self.sync_volume(index),
-                240..=299 => self.feed_followers(index),
+                160..=239 => self.sync_volume(node_index),
+                240..=299 => self.feed_followers(node_index),
                 300..=359 => self.step_placement(),
                 360..=389 => {
                     if let Some(leader) = self.nodes.iter().position(|node| node.replica.is_ready()) {
                         self.step(leader, Input::Publish(build_publish(0, 1, None)));
                     }
                 }
-                390..=394 => self.step(index, Input::Connected),
-                395..=396 => self.restart(index, false),
+                390..=394 => self.step(node_index, Input::Connected),
+                395..=396 => self.restart(node_index, false),
                 _ => {
                     // Rarely damage a second node: with two of three in doubt, no election can succeed, which is
                     // correct but tests little.
                     let is_intact =
-                        |(i, node): (usize, &Node)| i == index || node.replica.doubt_from().is_none();
+                        |(i, node): (usize, &SimNode)| i == node_index || node.replica.doubt_from().is_none();
                     let others_intact = self.nodes.iter().enumerate().all(is_intact);
                     let damage = if others_intact { 0.6 } else { 0.01 };
                     let damage = self.rng.random_bool(damage);
-                    self.restart(index, damage);
+                    self.restart(node_index, damage);
                 }
             }
         }
@@ -448,17 +461,18 @@ fn leader_has_all_committed_frames_despite_log_loss() {
     }
     println!("{coverage:?}");
     if fixed_seed.is_none() {
-        let counts = [
+        let coverage_counts = [
             coverage.damaged_restarts,
-            coverage.promise_lost,
+            coverage.lost_promises,
             coverage.doubts_written,
             coverage.doubts_cleared,
             coverage.leaders_elected,
             coverage.committed_frames,
         ];
-        assert!(counts.into_iter().all(|count| count > SEED_COUNT), "{coverage:?}");
+        assert!(coverage_counts.into_iter().all(|count| count > SEED_COUNT), "{coverage:?}");
         assert!(
-            coverage.committed_frame_losses > SEED_COUNT / 4 && coverage.led_after_doubt > SEED_COUNT / 4,
+            coverage.committed_frame_losses > SEED_COUNT / 4
+                && coverage.elected_after_damage > SEED_COUNT / 4,
             "{coverage:?}"
         );
     }

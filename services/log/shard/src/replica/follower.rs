@@ -13,15 +13,15 @@ pub(super) struct Follower {
     pub epoch: LeaderEpoch,
     pub leader: NodeId,
     set_version: SetVersion,
-    state: MatchState,
+    match_state: MatchState,
     /// The last frame known to match the leader's log. It never decreases within an epoch, because a leader never
     /// truncates.
     matched_seq: Seq,
     reported_flushed_seq: Seq,
-    /// The highest committed mark received from the leader.
-    leader_committed: Seq,
-    /// The leader's last seq when the logs first matched in this epoch and boot. Once the follower reaches it, it has
-    /// every frame that it may have lost.
+    /// The highest committed seq that the leader has reported.
+    leader_committed_seq: Seq,
+    /// The leader's last seq when the two logs first matched in this epoch and boot. A follower that reaches this seq
+    /// has regained every frame that it may have lost.
     pub catch_up_target: Option<Seq>,
 }
 
@@ -38,7 +38,7 @@ enum MatchState {
 impl Follower {
     /// Returns whether the leader has confirmed where the two logs match.
     pub fn is_matched(&self) -> bool {
-        self.state == MatchState::Matched
+        self.match_state == MatchState::Matched
     }
 
     /// Records that the log matches the leader's up to `seq`.
@@ -60,28 +60,29 @@ impl Replica {
             epoch: election.epoch,
             leader: election.leader,
             set_version: election.replica_set.version,
-            state: MatchState::Matched,
+            match_state: MatchState::Matched,
             matched_seq: Seq::ZERO,
             reported_flushed_seq: Seq::ZERO,
-            leader_committed: Seq::ZERO,
+            leader_committed_seq: Seq::ZERO,
             catch_up_target: None,
         });
         self.send_probe(self.log_end(), out);
     }
 
-    /// Probes the leader after a reconnect, because it feeds a follower only after a probe.
+    /// Asks the leader again where their logs match, after a reconnect. The leader streams frames to a follower only
+    /// after such a probe.
     pub(super) fn probe_again(&mut self, out: &mut Vec<Effect>) {
         if matches!(self.role, Role::Follower(_)) {
             self.send_probe(self.log_end(), out);
         }
     }
 
-    /// Probes again when the leader announces itself, because earlier probes or their responses may have been lost. A
-    /// matched follower does so too if it does not know the leader's log end yet.
+    /// Resends the log-matching probe when the leader announces itself, because earlier probes or their responses may
+    /// have been lost. A follower whose log already matches resends it only if it does not know the leader's log end.
     pub(super) fn on_new_leader(&mut self, leader: NodeId, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role
             && (follower.leader, follower.epoch) == (leader, epoch)
-            && (follower.state != MatchState::Matched || follower.catch_up_target.is_none())
+            && (follower.match_state != MatchState::Matched || follower.catch_up_target.is_none())
         {
             self.send_probe(self.log_end(), out);
         }
@@ -91,10 +92,11 @@ impl Replica {
         self.probe_attempts = self.probe_attempts.wrapping_add(1);
         let (attempt, in_doubt) = (self.probe_attempts, self.doubt.is_some());
         if let Role::Follower(follower) = &mut self.role {
-            follower.state = MatchState::Probing { attempt, point };
-            // Frames from this leader are known to match, even if it has dropped them since.
-            let is_trusted = point.seq <= self.marks.committed.max(follower.matched_seq);
-            let message = Message::Probe { epoch: follower.epoch, attempt, point, in_doubt, is_trusted };
+            follower.match_state = MatchState::Probing { attempt, point };
+            // Frames received from this leader are known to match its log, even if the leader has since deleted them.
+            let is_known_to_match = point.seq <= self.marks.committed.max(follower.matched_seq);
+            let message =
+                Message::Probe { epoch: follower.epoch, attempt, point, in_doubt, is_known_to_match };
             out.push(Effect::Send { to: follower.leader, message });
         }
     }
@@ -104,7 +106,7 @@ impl Replica {
         match &self.role {
             Role::Follower(Follower {
                 epoch: current_epoch,
-                state: MatchState::Probing { attempt: current_attempt, point },
+                match_state: MatchState::Probing { attempt: current_attempt, point },
                 ..
             }) if *current_epoch == epoch && *current_attempt == attempt => Some(*point),
             _ => None,
@@ -139,11 +141,12 @@ impl Replica {
         };
         match next_probe_point {
             Some(next_probe_point) => self.send_probe(next_probe_point, out),
-            // Fall back to the last committed frame, because the leader accepts it without comparison even if it has
-            // deleted that frame.
+            // Probe the last committed frame instead. The leader accepts a committed frame without comparing it, even
+            // if it has deleted its own copy.
             None if self.kind == ShardKind::Origin && probed_point.seq > self.marks.committed => {
-                let committed = self.log.point_at(self.marks.committed).unwrap_or(self.log.applied_point());
-                self.send_probe(committed, out);
+                let committed_point =
+                    self.log.point_at(self.marks.committed).unwrap_or(self.log.applied_point());
+                self.send_probe(committed_point, out);
             }
             None => self.enter_faulted_state(
                 ReplicationError::LeaderMissingFrame { seq: self.marks.committed.min(probed_point.seq) },
@@ -152,8 +155,8 @@ impl Replica {
         }
     }
 
-    /// Tells a mirror's leader that this replica has applied more than the leader has. Nothing is truncated or matched.
-    /// The leader either steps down or catches up with the origin.
+    /// Tells a mirror's leader that this follower has applied more frames than the leader has. The follower's log stays
+    /// unchanged, and the leader either steps down or catches up with the origin.
     fn report_applied(&self, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role {
             let (epoch, set, seq) = (follower.epoch, follower.set_version, self.log.applied_point().seq);
@@ -173,9 +176,9 @@ impl Replica {
             && follower.epoch == epoch
         {
             follower.catch_up_target = follower.catch_up_target.or(leader_end);
-            if follower.state == MatchState::Matched {
-                // The logs were already matched by frames that overtook this response. Report the flushed seq again,
-                // because the probe may have made the leader forget it.
+            if follower.match_state == MatchState::Matched {
+                // Frames that arrived before this response already proved that the logs match. Report the flushed seq
+                // again, because the probe may have made the leader discard the previous report.
                 self.report_flushed(true, out);
                 return self.clear_doubt_if_caught_up(out);
             }
@@ -197,7 +200,7 @@ impl Replica {
             out.push(Effect::Truncate { after: point });
         }
         if let Role::Follower(follower) = &mut self.role {
-            follower.state = MatchState::Matched;
+            follower.match_state = MatchState::Matched;
             follower.matched_seq = follower.matched_seq.max(point.seq);
         }
         self.report_flushed(true, out);
@@ -207,14 +210,14 @@ impl Replica {
 
     /// Returns whether this replica has flushed everything that the leader had when their logs first matched.
     pub(super) fn has_caught_up(&self) -> bool {
-        matches!(&self.role, Role::Follower(Follower { state: MatchState::Matched, catch_up_target: Some(catch_up_target), matched_seq, .. })
+        matches!(&self.role, Role::Follower(Follower { match_state: MatchState::Matched, catch_up_target: Some(catch_up_target), matched_seq, .. })
             if self.marks.flushed.min(*matched_seq) >= *catch_up_target)
     }
 
     pub(super) fn on_frames(&mut self, epoch: LeaderEpoch, frames: Vec<Frame>, out: &mut Vec<Effect>) {
         if let Role::Follower(Follower {
             epoch: current_epoch,
-            state: MatchState::Probing { attempt, point },
+            match_state: MatchState::Probing { attempt, point },
             ..
         }) = self.role
             && current_epoch == epoch
@@ -222,12 +225,13 @@ impl Replica {
                 first_frame.header.seq == point.seq.next() && first_frame.follows(point.chain_hash)
             })
         {
-            // The frames overtook the probe response. Their chain proves that the leader has the probed point.
+            // These frames arrived before the response to the probe. Their hash chain proves that the leader's log
+            // contains the probed point.
             self.on_match(epoch, attempt, point, None, out);
         }
         for frame in frames {
             let Role::Follower(follower) = &mut self.role else { return };
-            if follower.epoch != epoch || follower.state != MatchState::Matched || self.is_faulted {
+            if follower.epoch != epoch || follower.match_state != MatchState::Matched || self.is_faulted {
                 return;
             }
             let (seq, chain) = (frame.header.seq, frame.header.chain_hash);
@@ -272,17 +276,17 @@ impl Replica {
         if let Role::Follower(follower) = &mut self.role
             && follower.epoch == epoch
         {
-            follower.leader_committed = follower.leader_committed.max(seq);
+            follower.leader_committed_seq = follower.leader_committed_seq.max(seq);
             self.advance_committed(out);
         }
     }
 
-    /// Advances the committed mark to the leader's, but not past the matched frames. Later local frames may never have
-    /// been committed.
+    /// Advances the commit position to the leader's, but only over frames that are known to match the leader's log.
+    /// Later local frames may never have been committed.
     fn advance_committed(&mut self, out: &mut Vec<Effect>) {
         let Role::Follower(follower) = &self.role else { return };
-        let seq = follower.leader_committed.min(follower.matched_seq);
-        if follower.state == MatchState::Matched && seq > self.marks.committed {
+        let seq = follower.leader_committed_seq.min(follower.matched_seq);
+        if follower.match_state == MatchState::Matched && seq > self.marks.committed {
             self.marks.committed = seq;
             self.commit_and_apply(out);
         }
@@ -303,12 +307,12 @@ impl Replica {
 
     /// Reports the flushed mark to the leader if it has advanced, or always if `force` is set.
     pub(super) fn report_flushed(&mut self, force: bool, out: &mut Vec<Effect>) {
-        let flushed = self.marks.flushed;
+        let flushed_seq = self.marks.flushed;
         let Role::Follower(follower) = &mut self.role else { return };
-        if follower.state != MatchState::Matched {
+        if follower.match_state != MatchState::Matched {
             return;
         }
-        let seq = flushed.min(follower.matched_seq);
+        let seq = flushed_seq.min(follower.matched_seq);
         if force || seq > follower.reported_flushed_seq {
             follower.reported_flushed_seq = seq;
             let message = Message::Flushed { epoch: follower.epoch, set: follower.set_version, seq };

@@ -9,7 +9,7 @@ use crate::{Election, ReplicaSet, RequestId};
 const NOW: Timestamp = Timestamp(1_000_000);
 
 /// A replica with its simulated volume and its undelivered messages.
-struct Node {
+struct TestNode {
     replica: Replica,
     volume: Vec<Frame>,
     outbox: Vec<(NodeId, Message)>,
@@ -21,9 +21,9 @@ struct Node {
     doubt_writes: Vec<Option<Seq>>,
 }
 
-impl Node {
+impl TestNode {
     fn new(id: u32, kind: ShardKind) -> Self {
-        let replica = Replica::recover(SHARD, NodeId(id), Boot(1), kind, Recovery::default(), 16);
+        let replica = Replica::recover(SHARD, NodeId(id), Boot(1), kind, RecoveredState::default(), 16);
         let (volume, outbox, feeds, truncations) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (acked_requests, confirmed_reads, faults) = (Vec::new(), Vec::new(), Vec::new());
         Self {
@@ -52,10 +52,12 @@ impl Node {
                 Effect::Promise(promise) => self.step(Input::Promised { epoch: promise.epoch }),
                 Effect::Apply { through: expected_applied } => self.step(Input::Applied(expected_applied)),
                 Effect::Send { to, message } => self.outbox.push((to, message)),
-                Effect::Feed { to, epoch, after } => self.feeds.push((to, epoch, after)),
+                Effect::StartFeeding { to, epoch, after } => self.feeds.push((to, epoch, after)),
                 Effect::StopFeeding => self.feeds.clear(),
                 Effect::Ack { request, .. } => self.acked_requests.push(request),
-                Effect::ReadConfirmed { committed, .. } => self.confirmed_reads.push(committed),
+                Effect::ReadConfirmed { committed: committed_seq, .. } => {
+                    self.confirmed_reads.push(committed_seq)
+                }
                 Effect::Fault(fault) => self.faults.push(fault),
                 Effect::WriteDoubt { from } => self.doubt_writes.push(from),
                 Effect::RespondToFence(_) | Effect::Reject { .. } => {}
@@ -81,7 +83,7 @@ impl Node {
 
     fn flush_log(&mut self) {
         let LogPoint { seq, chain_hash, .. } = self.replica.log_end();
-        self.step(Input::Flushed { seq, chain: chain_hash });
+        self.step(Input::Flushed { seq, chain_hash });
     }
 
     fn elect(&mut self, epoch: u32, leader: u32) {
@@ -98,9 +100,9 @@ impl Node {
 }
 
 /// Delivers messages until none are left. Messages to or from nodes that are not in `connected_nodes` are dropped.
-fn deliver_all(nodes: &mut [Node; 3], connected_nodes: &[u32]) {
+fn deliver_all(nodes: &mut [TestNode; 3], connected_nodes: &[u32]) {
     for _ in 0..100 {
-        let mut is_quiet = true;
+        let mut is_network_idle = true;
         for index in 0..3 {
             let from = NodeId(index as u32 + 1);
             let outbox = std::mem::take(&mut nodes[index].outbox);
@@ -108,30 +110,30 @@ fn deliver_all(nodes: &mut [Node; 3], connected_nodes: &[u32]) {
             let mut messages: Vec<(NodeId, Message)> = outbox;
             for (to, epoch, after) in feeds {
                 let frames = nodes[index].volume.iter().filter(|f| f.header.seq > after).cloned().collect();
-                let committed = nodes[index].replica.marks().committed;
-                messages.push((to, Message::Frames { epoch, frames, committed }));
+                let committed_seq = nodes[index].replica.marks().committed;
+                messages.push((to, Message::Frames { epoch, frames, committed: committed_seq }));
             }
             for (to, message) in messages {
                 if connected_nodes.contains(&from.0) && connected_nodes.contains(&to.0) {
-                    is_quiet = false;
+                    is_network_idle = false;
                     nodes[to.0 as usize - 1].receive(from, message);
                     nodes[to.0 as usize - 1].flush_log();
                 }
             }
         }
-        if is_quiet {
+        if is_network_idle {
             return;
         }
     }
     panic!("message delivery did not terminate");
 }
 
-fn three_nodes(kind: ShardKind) -> [Node; 3] {
-    [1, 2, 3].map(|id| Node::new(id, kind))
+fn three_nodes(kind: ShardKind) -> [TestNode; 3] {
+    [1, 2, 3].map(|id| TestNode::new(id, kind))
 }
 
 /// Returns three nodes with `batches` committed batches, where node 1 leads in epoch 1.
-fn cluster_with_commits(batches: u64) -> [Node; 3] {
+fn cluster_with_commits(batches: u64) -> [TestNode; 3] {
     let mut nodes = three_nodes(ShardKind::Origin);
     for node in &mut nodes {
         node.fence(1);
@@ -148,7 +150,7 @@ fn cluster_with_commits(batches: u64) -> [Node; 3] {
 }
 
 /// Simulates a live feed: the followers probe again and so receive all new frames.
-fn replicate(nodes: &mut [Node; 3], connected_nodes: &[u32]) {
+fn replicate(nodes: &mut [TestNode; 3], connected_nodes: &[u32]) {
     for _ in 0..2 {
         for node in nodes.iter_mut() {
             node.step(Input::Connected);
@@ -158,7 +160,7 @@ fn replicate(nodes: &mut [Node; 3], connected_nodes: &[u32]) {
 }
 
 #[test]
-fn followers_replicate_frames_and_committed_mark() {
+fn followers_replicate_frames_and_commit_position() {
     let nodes = cluster_with_commits(5);
     for node in &nodes {
         assert_eq!(node.volume, nodes[0].volume);
@@ -227,7 +229,7 @@ fn ignores_flush_of_truncated_frame() {
         (nodes[0].replica.log_end().seq, nodes[0].replica.marks().flushed),
         (truncated_point.seq, Seq(2))
     );
-    nodes[0].step(Input::Flushed { seq: truncated_point.seq, chain: truncated_point.chain_hash });
+    nodes[0].step(Input::Flushed { seq: truncated_point.seq, chain_hash: truncated_point.chain_hash });
     assert_eq!(nodes[0].replica.marks().flushed, Seq(2), "it was another frame");
     nodes[0].flush_log();
     assert_eq!(nodes[0].replica.marks().flushed, Seq(3));
@@ -276,8 +278,8 @@ fn fenced_follower_ignores_old_leader() {
     assert_eq!(nodes[0].acked_requests.len(), 1);
 }
 
-/// A late fence for an epoch in which the replica has led must be rejected, because frames appended since the promise
-/// are not synced.
+/// A late election (fence) request must be rejected if the replica has already led in that epoch, because the frames
+/// that it appended as leader may not be synced.
 #[test]
 fn rejects_fence_for_epoch_already_led() {
     let mut nodes = cluster_with_commits(1);
@@ -295,7 +297,7 @@ fn rejects_fence_for_epoch_already_led() {
 
 #[test]
 fn ignores_election_of_earlier_boot() {
-    let mut node = Node::new(1, ShardKind::Origin);
+    let mut node = TestNode::new(1, ShardKind::Origin);
     node.fence(3);
     let replica_set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(1)] };
     let election = Election { epoch: LeaderEpoch(3), leader: NodeId(1), boot: Boot(0), replica_set };
@@ -375,19 +377,20 @@ fn mirror_leader_yields_to_member_with_more_applied() {
         (nodes[1].replica.leader_epoch(), nodes[1].replica.flushed_by(NodeId(1))),
         (Some(LeaderEpoch(8)), Some(Seq(0)))
     );
-    let sent_count = |node: &Node| node.outbox.iter().filter(|(to, _)| *to == NodeId(1)).count();
-    let initial_sent_count = sent_count(&nodes[1]);
+    let count_sent_to_node_1 =
+        |node: &TestNode| node.outbox.iter().filter(|(to, _)| *to == NodeId(1)).count();
+    let initial_sent_count = count_sent_to_node_1(&nodes[1]);
     for frame in &origin[0].volume {
         nodes[1].mirror_frame(frame.clone());
     }
     assert_eq!(
-        sent_count(&nodes[1]),
+        count_sent_to_node_1(&nodes[1]),
         initial_sent_count + 1,
         "the follower retries once the leader has caught up"
     );
     deliver_all(&mut nodes, &[1, 2]);
     assert_eq!(nodes[0].replica.followed_leader(), Some((NodeId(2), LeaderEpoch(8))));
-    nodes[1] = Node::new(2, ShardKind::Mirror);
+    nodes[1] = TestNode::new(2, ShardKind::Mirror);
     // As a member, node 1 must take over as leader.
     for node in &mut nodes {
         node.fence(9);
@@ -414,7 +417,7 @@ fn leader_matches_lagging_follower_by_index_lookup() {
         attempt: 9,
         point: LogPoint { seq: Seq(2), epoch: LogEpoch(1), chain_hash: nodes[0].volume[1].header.chain_hash },
         in_doubt: false,
-        is_trusted: false,
+        is_known_to_match: false,
     };
     assert_eq!(nodes[0].replica.required_lookup(&probe), Some((Seq(2), LogEpoch(1))));
     nodes[0].outbox.clear();
@@ -451,11 +454,12 @@ fn probe_trusts_committed_frame_before_flush() {
     assert_eq!(nodes[1].replica.marks().applied, Seq(1), "its disk is slow");
     nodes[1].outbox.clear();
     nodes[1].step(Input::Connected);
-    let (_, Message::Probe { point: probed_point, is_trusted, attempt, .. }) = nodes[1].outbox.remove(0)
+    let (_, Message::Probe { point: probed_point, is_known_to_match, attempt, .. }) =
+        nodes[1].outbox.remove(0)
     else {
         panic!("no question")
     };
-    assert_eq!((probed_point.seq, is_trusted), (Seq(2), true));
+    assert_eq!((probed_point.seq, is_known_to_match), (Seq(2), true));
     // If the leader lacks the committed frame anyway, the follower faults.
     nodes[1].receive(
         NodeId(1),
@@ -464,7 +468,8 @@ fn probe_trusts_committed_frame_before_flush() {
     assert_eq!(nodes[1].faults, [ReplicationError::LeaderMissingFrame { seq: Seq(2) }]);
 }
 
-/// Otherwise a checkpoint that overtakes the probe response is discarded, and the follower stays behind after it truncates.
+/// If such a frame counted as matching, a checkpoint that arrives before the probe response would be discarded, and the
+/// follower would stay behind after truncating its log.
 #[test]
 fn uncommitted_frame_is_not_known_to_match_while_probing() {
     let mut nodes = cluster_with_commits(0);
@@ -478,15 +483,15 @@ fn uncommitted_frame_is_not_known_to_match_while_probing() {
 }
 
 #[test]
-fn keeps_frames_and_marks_that_overtake_probe_response() {
+fn keeps_frames_and_commits_received_before_probe_response() {
     let mut nodes = cluster_with_commits(0);
     nodes[0].step(Input::Publish(build_publish(1, 1, None)));
     nodes[0].flush_log();
     let epoch = LeaderEpoch(1);
     let frame = nodes[0].volume[1].clone();
     nodes[1].step(Input::Connected);
-    let committed = Message::Committed { epoch, seq: Seq(2) };
-    nodes[1].step(Input::PeerMessage { node: NodeId(1), message: committed, applied_point: None });
+    let committed_seq = Message::Committed { epoch, seq: Seq(2) };
+    nodes[1].step(Input::PeerMessage { node: NodeId(1), message: committed_seq, applied_point: None });
     let frames = Message::Frames { epoch, frames: vec![frame], committed: Seq(1) };
     nodes[1].step(Input::PeerMessage { node: NodeId(1), message: frames, applied_point: None });
     nodes[1].flush_log();
@@ -495,9 +500,9 @@ fn keeps_frames_and_marks_that_overtake_probe_response() {
 }
 
 /// Restarts node 3 without its election promise, and with only the first `surviving_frames` frames.
-fn damage_third_node(nodes: &mut [Node; 3], surviving_frames: usize) {
+fn damage_third_node(nodes: &mut [TestNode; 3], surviving_frames: usize) {
     let volume: Vec<Frame> = nodes[2].volume[..surviving_frames].to_vec();
-    nodes[2] = Node::new(3, ShardKind::Origin);
+    nodes[2] = TestNode::new(3, ShardKind::Origin);
     for frame in &volume {
         nodes[2].replica.replay(frame).unwrap();
     }
@@ -527,12 +532,12 @@ fn damaged_replica_needs_latest_epoch_to_follow() {
     assert_eq!(nodes[2].volume, nodes[1].volume);
 }
 
-/// A replica that lost only its promise has an intact log, so it takes part in elections again once it knows the latest
-/// epoch.
+/// A replica that lost only the record of its election promise has an intact log. It takes part in elections again once
+/// it knows the latest epoch.
 #[test]
 fn replica_with_lost_promise_defers_fence_until_latest_epoch() {
     let mut nodes = cluster_with_commits(3);
-    let count_effects = |node: &mut Node, input: Input| {
+    let count_effects = |node: &mut TestNode, input: Input| {
         let mut out = Vec::new();
         node.replica.step(input, NOW, &mut out);
         let is_promise = |effect: &Effect| matches!(effect, Effect::Promise(_));
@@ -542,7 +547,7 @@ fn replica_with_lost_promise_defers_fence_until_latest_epoch() {
     for (latest_epoch, fence_epoch) in [(2, 2), (3, 2), (2, 4)] {
         damage_third_node(&mut nodes, 4);
         nodes[2].replica =
-            Replica::recover(SHARD, NodeId(3), Boot(2), ShardKind::Origin, Recovery::default(), 16);
+            Replica::recover(SHARD, NodeId(3), Boot(2), ShardKind::Origin, RecoveredState::default(), 16);
         for frame in &nodes[2].volume.clone() {
             nodes[2].replica.replay(frame).unwrap();
         }
@@ -571,14 +576,14 @@ fn replica_with_lost_promise_defers_fence_until_latest_epoch() {
 }
 
 #[test]
-fn reapplies_up_to_recovered_mark_within_intact_log() {
+fn reapplies_only_intact_frames_after_restart() {
     for (doubt_from, applied_mark, expected_applied) in
         [(None, 3, 3), (None, 9, 4), (Some(3), 4, 2), (None, 0, 0)]
     {
         let mut nodes = cluster_with_commits(3);
         damage_third_node(&mut nodes, 4);
         nodes[2].replica =
-            Replica::recover(SHARD, NodeId(3), Boot(2), ShardKind::Origin, Recovery::default(), 16);
+            Replica::recover(SHARD, NodeId(3), Boot(2), ShardKind::Origin, RecoveredState::default(), 16);
         for frame in &nodes[2].volume.clone() {
             nodes[2].replica.replay(frame).unwrap();
         }
@@ -591,7 +596,7 @@ fn reapplies_up_to_recovered_mark_within_intact_log() {
 }
 
 #[test]
-fn doubt_clears_after_catch_up_is_synced() {
+fn damaged_log_is_trusted_after_catch_up_is_synced() {
     let mut nodes = cluster_with_commits(3);
     damage_third_node(&mut nodes, 2);
     nodes[2].step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led: false });
@@ -604,12 +609,12 @@ fn doubt_clears_after_catch_up_is_synced() {
     assert_eq!(nodes[2].replica.doubt_from(), Some(Seq(3)), "not before it is synced");
     nodes[2].step(Input::DoubtCleared);
     assert_eq!(nodes[2].replica.doubt_from(), None);
-    // The leader counts only the flushes reported after the loss.
+    // The leader counts only the flushes that node 3 reported after its disk was damaged.
     assert_eq!(nodes[0].replica.flushed_by(NodeId(3)), Some(Seq(4)));
 }
 
 #[test]
-fn leader_discards_flush_reports_of_replica_in_doubt() {
+fn leader_discards_flush_reports_of_damaged_replica() {
     let mut nodes = cluster_with_commits(3);
     assert_eq!(nodes[0].replica.flushed_by(NodeId(3)), Some(Seq(4)));
     damage_third_node(&mut nodes, 2);
@@ -621,7 +626,7 @@ fn leader_discards_flush_reports_of_replica_in_doubt() {
 }
 
 #[test]
-fn replica_in_doubt_probes_again_after_lost_response() {
+fn damaged_replica_probes_again_after_lost_response() {
     let mut nodes = cluster_with_commits(3);
     damage_third_node(&mut nodes, 2);
     nodes[2].step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led: false });
@@ -643,7 +648,7 @@ fn replica_in_doubt_probes_again_after_lost_response() {
 fn rejoining_replica_is_caught_up_after_applying_missed_frames() {
     let mut nodes = cluster_with_commits(3);
     assert!(nodes.iter().all(|node| node.replica.is_caught_up()));
-    nodes[2] = Node::new(3, ShardKind::Origin);
+    nodes[2] = TestNode::new(3, ShardKind::Origin);
     nodes[2].elect(1, 1);
     assert!(
         nodes[2].replica.followed_leader().is_some() && !nodes[2].replica.is_caught_up(),
@@ -660,8 +665,8 @@ fn rejoining_replica_is_caught_up_after_applying_missed_frames() {
     assert!(nodes[2].replica.is_caught_up());
 }
 
-/// A probe marks frames received from the leader as trusted, because the leader may have deleted them and be unable to
-/// compare.
+/// A follower's probe flags frames that came from the leader as known to match, because the leader may have deleted its
+/// own copies and be unable to compare them.
 #[test]
 fn probe_after_reconnect_trusts_frames_from_leader() {
     let mut nodes = cluster_with_commits(1);
@@ -671,22 +676,22 @@ fn probe_after_reconnect_trusts_frames_from_leader() {
     nodes[2].outbox.clear();
     nodes[2].step(Input::Connected);
     let outbox = &nodes[2].outbox;
-    let [(_, Message::Probe { point: probed_point, is_trusted, .. })] = &outbox[..] else {
+    let [(_, Message::Probe { point: probed_point, is_known_to_match, .. })] = &outbox[..] else {
         panic!("{outbox:?}")
     };
-    assert_eq!((probed_point.seq, *is_trusted), (Seq(3), true));
+    assert_eq!((probed_point.seq, *is_known_to_match), (Seq(3), true));
 }
 
 #[test]
 fn leader_notifies_learner_ahead_after_checkpoint() {
-    let mut leader = Node::new(1, ShardKind::Mirror);
+    let mut leader = TestNode::new(1, ShardKind::Mirror);
     leader.fence(1);
     leader.elect(1, 1);
     leader.outbox.clear();
     let (epoch, set) = (LeaderEpoch(1), SetVersion(1));
     leader.receive(NodeId(4), Message::Flushed { epoch, set, seq: Seq(3) });
     assert_eq!(leader.outbox, []);
-    leader.step(Input::Skipped(DroppedRun::new(&crate::tests_support::tick_frame(5).header, NOW)));
+    leader.step(Input::SkippedDroppedRun(DroppedRun::new(&crate::tests_support::tick_frame(5).header, NOW)));
     assert_eq!(leader.outbox, [(NodeId(4), Message::NewLeader { epoch })]);
     assert_eq!(leader.replica.flushed_by(NodeId(4)), None, "nothing is known to be the same");
 }

@@ -14,8 +14,8 @@ use crate::message::{LogPoint, Message};
 use crate::producers::ProducerKey;
 use crate::replica_set::QuorumTracker;
 use crate::{
-    Ack, Effect, Election, KeyPartitioning, ProducerCache, Publish, Rejection, RequestId, SequenceCheck,
-    StoreRows, invariants,
+    Ack, Effect, Election, KeyPartitioning, ProducerCache, Publish, PublishRejection, RequestId,
+    SequenceCheck, StoreRows, invariants,
 };
 
 /// A publish whose frame is appended but not yet committed.
@@ -46,10 +46,11 @@ struct InheritedBatch {
 pub(super) struct Leader {
     pub epoch: LeaderEpoch,
     pub quorum: QuorumTracker,
-    /// The lowest seq that this leader may commit: the epoch's first frame in the origin, or the applied mark in a
-    /// mirror.
-    pub first_seq: Seq,
-    /// Once a majority has flushed this seq, the current set has everything that an earlier set may have committed.
+    /// The lowest seq that this leader may commit: in the origin region, the first frame of its epoch; in a mirror, the
+    /// last frame applied when it became leader.
+    pub first_committable_seq: Seq,
+    /// Once a majority has flushed this seq, the current replica set has every frame that an earlier replica set may
+    /// have committed.
     pub settled_seq: Seq,
     /// Producer state for every appended frame: from the index, from inherited batches, and from this leader's appends.
     /// It is rebuilt in each epoch, so a truncation never has to roll it back.
@@ -61,9 +62,9 @@ pub(super) struct Leader {
     pending_duplicates: Vec<PendingAck>,
     pending_confirmations: VecDeque<PendingConfirmation>,
     confirmation_round: u64,
-    confirmed_rounds: BTreeMap<NodeId, u64>,
-    /// For a mirror, the learners that have applied more than this leader has, with their applied marks. They are
-    /// notified when the leader catches up.
+    confirmed_round_by_node: BTreeMap<NodeId, u64>,
+    /// In a mirror, the learners (non-voting replicas) that have applied more frames than this leader has, each with
+    /// its last applied seq. They are notified when the leader catches up.
     pub learners_ahead: BTreeMap<NodeId, Seq>,
 }
 
@@ -97,7 +98,7 @@ impl Leader {
 
     pub fn evict_applied(&mut self, applied: Seq) {
         self.producers.evict(applied);
-        if applied >= self.first_seq {
+        if applied >= self.first_committable_seq {
             // Forget the batches inherited from earlier leaders once they are applied, because the index then covers
             // them.
             self.inherited_batches
@@ -105,22 +106,27 @@ impl Leader {
         }
     }
 
-    pub fn acknowledge(&mut self, committed: Seq, out: &mut Vec<Effect>) {
-        let to_effect = |pending: &PendingAck| Effect::Ack { request: pending.request, ack: pending.ack };
-        while let Some(pending) = self.pending_acks.pop_front_if(|pending| pending.ack.seq <= committed) {
-            out.push(to_effect(&pending));
+    pub fn acknowledge(&mut self, committed_seq: Seq, out: &mut Vec<Effect>) {
+        let to_ack_effect = |pending: &PendingAck| Effect::Ack { request: pending.request, ack: pending.ack };
+        while let Some(pending) = self.pending_acks.pop_front_if(|pending| pending.ack.seq <= committed_seq) {
+            out.push(to_ack_effect(&pending));
         }
         out.extend(
             self.pending_duplicates
-                .extract_if(.., |pending| pending.ack.seq <= committed)
-                .map(|pending| to_effect(&pending)),
+                .extract_if(.., |pending| pending.ack.seq <= committed_seq)
+                .map(|pending| to_ack_effect(&pending)),
         );
     }
 
     /// Returns the IDs of all requests that await a response.
     pub fn pending_requests(&self) -> impl Iterator<Item = RequestId> {
-        let reads = self.pending_confirmations.iter().map(|confirmation| confirmation.request);
-        self.pending_acks.iter().chain(&self.pending_duplicates).map(|pending| pending.request).chain(reads)
+        let awaiting_confirmation =
+            self.pending_confirmations.iter().map(|confirmation| confirmation.request);
+        self.pending_acks
+            .iter()
+            .chain(&self.pending_duplicates)
+            .map(|pending| pending.request)
+            .chain(awaiting_confirmation)
     }
 }
 
@@ -128,16 +134,16 @@ impl Replica {
     pub(super) fn become_leader(&mut self, election: Election, now: Timestamp, out: &mut Vec<Effect>) {
         self.step_down(out);
         let mut inherited_batches: BTreeMap<ProducerKey, Vec<InheritedBatch>> = BTreeMap::new();
-        for frame in self.log.unapplied() {
+        for frame in self.log.unapplied_frames() {
             if let (Some((stream, partition)), Some(producer)) = (frame.lane, frame.producer) {
                 let position = (frame.base_offset, frame.tip.point.seq, frame.tip.hlc);
                 let batch = InheritedBatch { producer, event_count: frame.event_count, position };
                 inherited_batches.entry((stream, partition, producer.id)).or_default().push(batch);
             }
         }
-        let end = self.log_end().seq;
-        let first_seq = match self.kind {
-            ShardKind::Origin => end.next(),
+        let log_end_seq = self.log_end().seq;
+        let first_committable_seq = match self.kind {
+            ShardKind::Origin => log_end_seq.next(),
             // A mirror's frames are already committed in the origin, whichever node leads here.
             ShardKind::Mirror => self.marks.applied,
         };
@@ -155,15 +161,15 @@ impl Replica {
         self.role = Role::Leader(Box::new(Leader {
             epoch: election.epoch,
             quorum: QuorumTracker::new(self.local_node, election.replica_set, self.marks.flushed),
-            first_seq,
-            settled_seq: first_seq.max(end),
+            first_committable_seq,
+            settled_seq: first_committable_seq.max(log_end_seq),
             producers: ProducerCache::new(self.producer_cache_size),
             inherited_batches,
             pending_acks: VecDeque::new(),
             pending_duplicates: Vec::new(),
             pending_confirmations: VecDeque::new(),
             confirmation_round: 0,
-            confirmed_rounds: BTreeMap::new(),
+            confirmed_round_by_node: BTreeMap::new(),
             learners_ahead: BTreeMap::new(),
         }));
         if self.kind == ShardKind::Origin {
@@ -182,19 +188,19 @@ impl Replica {
             publish;
         let mut send_rejection = |rejection| out.push(Effect::Reject { request, reason: rejection });
         if self.doubt.is_some() && matches!(self.role, Role::Idle) {
-            return send_rejection(Rejection::Damaged);
+            return send_rejection(PublishRejection::Damaged);
         }
         if !self.is_ready() || self.kind != ShardKind::Origin {
-            return send_rejection(Rejection::NotLeader);
+            return send_rejection(PublishRejection::NotLeader);
         }
-        let committed = self.marks.committed;
-        let Role::Leader(leader) = &mut self.role else { return send_rejection(Rejection::NotLeader) };
+        let committed_seq = self.marks.committed;
+        let Role::Leader(leader) = &mut self.role else { return send_rejection(PublishRejection::NotLeader) };
         let epoch = leader.epoch;
         let lane = Lane { stream, partition, origin: self.shard.origin };
         let mut is_next_in_sequence = false;
         if let Some(producer) = producer {
             match leader.producers.check_sequence(stream, partition, producer, event_count) {
-                SequenceCheck::New => is_next_in_sequence = true,
+                SequenceCheck::NextInSequence => is_next_in_sequence = true,
                 SequenceCheck::Expired
                     if partitioning.is_some_and(|partitioning| partitioning.continues_sequence) => {}
                 SequenceCheck::Expired | SequenceCheck::OutOfSequence(_)
@@ -208,7 +214,7 @@ impl Replica {
                         is_duplicate: true,
                     };
                     // Never acknowledge a retried batch before the original batch has committed.
-                    if invariants::may_acknowledge_duplicate(original_batch.seq, committed) {
+                    if invariants::may_acknowledge_duplicate(original_batch.seq, committed_seq) {
                         out.push(Effect::Ack { request, ack });
                     } else {
                         leader.pending_duplicates.push(PendingAck { request, ack });
@@ -225,13 +231,17 @@ impl Replica {
                     return out.push(Effect::Ack { request, ack });
                 }
                 SequenceCheck::Fenced(current) => {
-                    return send_rejection(Rejection::ProducerFenced { received: producer.epoch, current });
+                    return send_rejection(PublishRejection::ProducerFenced {
+                        received: producer.epoch,
+                        current,
+                    });
                 }
                 SequenceCheck::Expired => {
-                    return self.reject_if_leading(request, Rejection::ProducerExpired, out);
+                    return self.reject_if_leading(request, PublishRejection::ProducerExpired, out);
                 }
                 SequenceCheck::OutOfSequence(expected) => {
-                    let rejection = Rejection::OutOfSequence { received: producer.sequence.get(), expected };
+                    let rejection =
+                        PublishRejection::OutOfSequence { received: producer.sequence.get(), expected };
                     return self.reject_if_leading(request, rejection, out);
                 }
             }
@@ -240,7 +250,7 @@ impl Replica {
             partitioning.filter(KeyPartitioning::is_outdated)
         {
             let rejection =
-                Rejection::PartitionsChanged { partitions: current_partitions, is_next_in_sequence };
+                PublishRejection::PartitionsChanged { partitions: current_partitions, is_next_in_sequence };
             return self.reject_if_leading(request, rejection, out);
         }
         let base_offset = self.log.next_offset((stream, partition));
@@ -272,9 +282,9 @@ impl Replica {
         self.append(frame, out);
     }
 
-    /// Rejects a batch, but only after a majority confirms that this replica still leads. A deposed leader may simply
-    /// lack the batch, and the client would then publish it again with a new sequence or in another partition.
-    fn reject_if_leading(&mut self, request: RequestId, rejection: Rejection, out: &mut Vec<Effect>) {
+    /// Rejects a batch, but only after a majority confirms that this replica still leads. A deposed leader may be
+    /// unaware that the batch is stored, and its rejection would make the client publish a duplicate.
+    fn reject_if_leading(&mut self, request: RequestId, rejection: PublishRejection, out: &mut Vec<Effect>) {
         self.confirm_leadership(request, Effect::Reject { request, reason: rejection }, out);
     }
 
@@ -285,10 +295,10 @@ impl Replica {
         let is_ready = self.is_ready() && self.kind == ShardKind::Origin;
         let (header, chain) = (self.base_header(now), self.log_end().chain_hash);
         let Role::Leader(leader) = &mut self.role else {
-            return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
+            return out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
         };
         if !is_ready {
-            return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
+            return out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
         }
         let log_epoch = leader.epoch.in_origin();
         let header = FrameHeader { kind: FrameKind::CursorCommit, log_epoch, tenant, ..header };
@@ -301,8 +311,8 @@ impl Replica {
 
     /// Appends a frame from a mirror link.
     ///
-    /// Frames requested in an earlier epoch are ignored and do not count as a hole. The link requests them again once
-    /// it learns of the current epoch.
+    /// A frame that was requested in an earlier epoch is ignored, and is not treated as a gap in the log. The link
+    /// requests it again once it learns of the current epoch.
     pub(super) fn append_mirrored_frame(&mut self, epoch: LeaderEpoch, frame: Frame, out: &mut Vec<Effect>) {
         let is_leader = self.leader_epoch() == Some(epoch) && self.kind == ShardKind::Mirror;
         if !is_leader || self.is_faulted || frame.header.seq <= self.log_end().seq {
@@ -318,12 +328,13 @@ impl Replica {
         self.notify_learners_ahead(out);
     }
 
-    /// Prompts the learners that were ahead to probe again, once this leader has caught up with them.
+    /// Tells each learner (non-voting replica) whose log was longer than this leader's to probe again, once the leader
+    /// has caught up with that learner.
     pub(super) fn notify_learners_ahead(&mut self, out: &mut Vec<Effect>) {
-        let end = self.log_end().seq;
+        let log_end_seq = self.log_end().seq;
         if let Role::Leader(leader) = &mut self.role {
             let epoch = leader.epoch;
-            for (to, _) in leader.learners_ahead.extract_if(.., |_, seq| *seq <= end) {
+            for (to, _) in leader.learners_ahead.extract_if(.., |_, seq| *seq <= log_end_seq) {
                 out.push(Effect::Send { to, message: Message::NewLeader { epoch } });
             }
         }
@@ -359,7 +370,7 @@ impl Replica {
         applied_point: Option<LogPoint>,
         out: &mut Vec<Effect>,
     ) {
-        let end = self.log_end().seq;
+        let log_end_seq = self.log_end().seq;
         // Find the newest frame that both logs may have. Epochs never decrease in a log.
         let leader_point = match point.seq {
             Seq::ZERO => Some(LogPoint::START),
@@ -373,24 +384,27 @@ impl Replica {
             }
         };
         if in_doubt {
-            leader.quorum.reset(node);
+            leader.quorum.forget_node(node);
         }
-        // Do not respond if the frame was trimmed or is unreadable.
+        // Do not respond if the frame to compare with the follower's probe was trimmed or is unreadable.
         let Some(leader_point) = leader_point else { return };
         if leader_point != point {
             let message = Message::Mismatch { epoch, attempt, leader_point };
             return out.push(Effect::Send { to: node, message });
         }
         leader.quorum.mark_matched(node);
-        let round = leader.confirmation_round;
+        let confirmation_round = leader.confirmation_round;
         let has_pending_reads = leader.pending_confirmations.back().is_some();
         out.push(Effect::Send {
             to: node,
-            message: Message::Match { epoch, attempt, point, end: Some(end) },
+            message: Message::Match { epoch, attempt, point, end: Some(log_end_seq) },
         });
-        out.push(Effect::Feed { to: node, epoch, after: point.seq });
+        out.push(Effect::StartFeeding { to: node, epoch, after: point.seq });
         if has_pending_reads {
-            out.push(Effect::Send { to: node, message: Message::Confirm { epoch, round } });
+            out.push(Effect::Send {
+                to: node,
+                message: Message::Confirm { epoch, round: confirmation_round },
+            });
         }
         self.commit_and_apply(out);
     }
@@ -403,14 +417,17 @@ impl Replica {
         seq: Seq,
         out: &mut Vec<Effect>,
     ) {
-        let end = self.log_end().seq;
+        let log_end_seq = self.log_end().seq;
         let Role::Leader(leader) = &mut self.role else { return };
-        let is_current = leader.epoch == epoch && leader.quorum.replica_set().version == set;
-        if is_current && self.kind == ShardKind::Mirror && leader.quorum.flushed_seq_of(node).is_none() {
-            // An unmatched node reports a flush only if it had applied more than this leader. If it is still ahead, it
-            // may have the only copy, so step down to let it lead. A learner cannot lead, so just remember its
-            // position.
-            if seq <= end {
+        let is_current_epoch_and_set = leader.epoch == epoch && leader.quorum.replica_set().version == set;
+        if is_current_epoch_and_set
+            && self.kind == ShardKind::Mirror
+            && leader.quorum.flushed_seq_of(node).is_none()
+        {
+            // A node whose log has not been matched reports a flush only if it had applied more than this leader. If
+            // that node is still ahead, it may have the only copy, so step down to let it lead. A learner cannot lead,
+            // so only record its position.
+            if seq <= log_end_seq {
                 return out.push(Effect::Send { to: node, message: Message::NewLeader { epoch } });
             }
             if leader.quorum.replica_set().members.contains(&node) {
@@ -419,26 +436,26 @@ impl Replica {
             leader.learners_ahead.insert(node, seq);
             return;
         }
-        if is_current && node != self.local_node {
-            leader.quorum.record_flush(node, seq.min(end));
+        if is_current_epoch_and_set && node != self.local_node {
+            leader.quorum.record_flush(node, seq.min(log_end_seq));
             self.commit_and_apply(out);
         }
     }
 
-    /// Responds with the current committed mark, after a majority confirms that this replica still leads.
+    /// Responds with the last committed seq, after a majority confirms that this replica still leads.
     pub(super) fn read_committed_mark(&mut self, request: RequestId, out: &mut Vec<Effect>) {
-        let committed = self.marks.committed;
-        self.confirm_leadership(request, Effect::ReadConfirmed { request, committed }, out);
+        let committed_seq = self.marks.committed;
+        self.confirm_leadership(request, Effect::ReadConfirmed { request, committed: committed_seq }, out);
     }
 
     /// Emits `response` once a majority has confirmed, after this call, that no other replica can have become leader.
     fn confirm_leadership(&mut self, request: RequestId, response: Effect, out: &mut Vec<Effect>) {
         let (ready, local_node) = (self.is_ready(), self.local_node);
         let Role::Leader(leader) = &mut self.role else {
-            return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
+            return out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
         };
         if !ready {
-            return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
+            return out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
         }
         leader.confirmation_round += 1;
         let (epoch, confirmation_round) = (leader.epoch, leader.confirmation_round);
@@ -453,21 +470,21 @@ impl Replica {
         &mut self,
         node: NodeId,
         epoch: LeaderEpoch,
-        round: u64,
+        confirmation_round: u64,
         out: &mut Vec<Effect>,
     ) {
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.epoch != epoch {
             return;
         }
-        let latest_round = leader.confirmed_rounds.entry(node).or_default();
-        *latest_round = round.max(*latest_round);
-        let rounds_by_node = &leader.confirmed_rounds;
-        let majority_round =
+        let latest_confirmed_round = leader.confirmed_round_by_node.entry(node).or_default();
+        *latest_confirmed_round = confirmation_round.max(*latest_confirmed_round);
+        let rounds_by_node = &leader.confirmed_round_by_node;
+        let majority_confirmed_round =
             leader.quorum.majority_value(|node| rounds_by_node.get(&node).copied().unwrap_or(0));
         while let Some(confirmation) = leader
             .pending_confirmations
-            .pop_front_if(|confirmation| confirmation.confirmation_round <= majority_round)
+            .pop_front_if(|confirmation| confirmation.confirmation_round <= majority_confirmed_round)
         {
             out.push(confirmation.response);
         }

@@ -17,7 +17,7 @@ pub(super) struct LogTip {
     pub hlc: Hlc,
 }
 
-/// A frame above the applied mark.
+/// A frame that is in the log but not yet applied to the index.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct UnappliedFrame {
     pub tip: LogTip,
@@ -33,7 +33,7 @@ pub(super) struct Log {
     shard: ShardId,
     /// The last applied frame. It is committed, so it is never truncated.
     applied_tip: LogTip,
-    unapplied: VecDeque<UnappliedFrame>,
+    unapplied_frames: VecDeque<UnappliedFrame>,
     next_offsets: BTreeMap<(StreamId, Partition), Offset>,
 }
 
@@ -43,11 +43,11 @@ impl Log {
         applied_tip: LogTip,
         next_offsets: BTreeMap<(StreamId, Partition), Offset>,
     ) -> Self {
-        Self { shard, applied_tip, unapplied: VecDeque::new(), next_offsets }
+        Self { shard, applied_tip, unapplied_frames: VecDeque::new(), next_offsets }
     }
 
     pub fn tip(&self) -> LogTip {
-        self.unapplied.back().map_or(self.applied_tip, |last_frame| last_frame.tip)
+        self.unapplied_frames.back().map_or(self.applied_tip, |last_frame| last_frame.tip)
     }
 
     /// Returns the last applied frame.
@@ -59,59 +59,59 @@ impl Log {
         self.next_offsets.get(&lane).copied().unwrap_or(Offset::ZERO)
     }
 
-    /// Returns the frame at `seq`, if it is between the applied mark and the log end.
+    /// Returns the frame at `seq`, if it is the last applied frame or a later one.
     pub fn point_at(&self, seq: Seq) -> Option<LogPoint> {
         if seq == self.applied_tip.point.seq {
             return Some(self.applied_tip.point);
         }
-        let position = usize::try_from(seq.0.checked_sub(self.applied_tip.point.seq.0 + 1)?).ok()?;
-        self.unapplied.get(position).map(|frame| frame.tip.point)
+        let unapplied_index = usize::try_from(seq.0.checked_sub(self.applied_tip.point.seq.0 + 1)?).ok()?;
+        self.unapplied_frames.get(unapplied_index).map(|frame| frame.tip.point)
     }
 
-    /// Returns the newest frame at or below `seq` whose epoch is at most `epoch`. `None` if that frame is below the
-    /// applied mark.
+    /// Returns the newest frame at or below `seq` whose epoch is at most `epoch`. `None` if that frame precedes the
+    /// last applied frame.
     pub fn newest_point(&self, seq: Seq, epoch: LogEpoch) -> Option<LogPoint> {
         let is_candidate = |point: &LogPoint| point.seq <= seq && point.epoch <= epoch;
-        let unapplied = self.unapplied.iter().rev().map(|frame| frame.tip.point);
+        let unapplied = self.unapplied_frames.iter().rev().map(|frame| frame.tip.point);
         unapplied.chain([self.applied_tip.point]).find(is_candidate)
     }
 
-    pub fn unapplied(&self) -> impl Iterator<Item = &UnappliedFrame> {
-        self.unapplied.iter()
+    pub fn unapplied_frames(&self) -> impl Iterator<Item = &UnappliedFrame> {
+        self.unapplied_frames.iter()
     }
 
     /// Checks that `frame` is a valid successor of the last frame.
     pub fn check_next(&self, frame: &Frame) -> Result<(), ReplicationError> {
         let header = &frame.header;
         let LogTip { point: last_point, hlc } = self.tip();
-        let out_of_order = |reason| Err(ReplicationError::OutOfOrder { seq: header.seq, reason });
+        let out_of_order_error = |reason| Err(ReplicationError::OutOfOrder { seq: header.seq, reason });
         if header.shard_id() != self.shard {
-            return out_of_order("it belongs to another shard");
+            return out_of_order_error("it belongs to another shard");
         }
         if header.seq != last_point.seq.next() {
-            return invariants::reject_seq_gap(out_of_order("its sequence number is not the next one"));
+            return invariants::reject_seq_gap(out_of_order_error("its sequence number is not the next one"));
         }
         if !frame.follows(last_point.chain_hash) {
             return Err(ReplicationError::ChainMismatch { seq: header.seq, last: last_point.seq });
         }
         if header.log_epoch < last_point.epoch {
-            return out_of_order("its log epoch is lower than the previous frame's");
+            return out_of_order_error("its log epoch is lower than the previous frame's");
         }
         if header.log_epoch == LogEpoch(u32::MAX) {
             // Reject the maximum epoch, because no later leader could follow it.
-            return out_of_order("its log epoch is the maximum value");
+            return out_of_order_error("its log epoch is the maximum value");
         }
         if header.hlc <= hlc {
-            return out_of_order("its timestamp (HLC) is not later than the previous frame's");
+            return out_of_order_error("its timestamp (HLC) is not later than the previous frame's");
         }
         if header.kind == FrameKind::Events {
             if header.base_offset != self.next_offset((header.stream, header.partition)) {
-                return out_of_order("its base offset is not the lane's next offset");
+                return out_of_order_error("its base offset is not the lane's next offset");
             }
             // Reject an empty or overflowing event count here, because the index would reject it and crash the process
             // at every start.
             if header.events == 0 || header.base_offset.0.checked_add(u64::from(header.events)).is_none() {
-                return out_of_order("its event count is invalid");
+                return out_of_order_error("its event count is invalid");
             }
         }
         Ok(())
@@ -123,7 +123,7 @@ impl Log {
             self.next_offsets.insert(lane, header.next_offset());
         }
         let point = LogPoint { seq: header.seq, epoch: header.log_epoch, chain_hash: header.chain_hash };
-        self.unapplied.push_back(UnappliedFrame {
+        self.unapplied_frames.push_back(UnappliedFrame {
             tip: LogTip { point, hlc: header.hlc },
             lane,
             base_offset: header.base_offset,
@@ -134,8 +134,11 @@ impl Log {
 
     /// Removes every frame after `seq`, which must not be below the applied mark.
     pub fn truncate(&mut self, seq: Seq) {
-        assert!(seq >= self.applied_tip.point.seq, "internal error: truncating the log after frame {seq} would delete frames that are already applied");
-        while let Some(frame) = self.unapplied.pop_back_if(|frame| frame.tip.point.seq > seq) {
+        assert!(
+            seq >= self.applied_tip.point.seq,
+            "internal error: truncating the log after frame {seq} would delete frames that are already applied"
+        );
+        while let Some(frame) = self.unapplied_frames.pop_back_if(|frame| frame.tip.point.seq > seq) {
             match frame.lane {
                 Some(lane) if frame.base_offset == Offset::ZERO => drop(self.next_offsets.remove(&lane)),
                 Some(lane) => drop(self.next_offsets.insert(lane, frame.base_offset)),
@@ -145,12 +148,12 @@ impl Log {
     }
 
     /// Advances the log past dropped frames. All earlier frames must be applied.
-    pub fn skip(
+    pub fn skip_to(
         &mut self,
         base: LogTip,
         lane_end_offsets: impl Iterator<Item = ((StreamId, Partition), Offset)>,
     ) {
-        debug_assert!(self.unapplied.is_empty(), "what comes before is applied");
+        debug_assert!(self.unapplied_frames.is_empty(), "what comes before is applied");
         self.applied_tip = base;
         for (lane, end) in lane_end_offsets {
             let next_offset = self.next_offsets.entry(lane).or_insert(end);
@@ -159,7 +162,7 @@ impl Log {
     }
 
     pub fn mark_applied(&mut self, seq: Seq) {
-        while let Some(frame) = self.unapplied.pop_front_if(|frame| frame.tip.point.seq <= seq) {
+        while let Some(frame) = self.unapplied_frames.pop_front_if(|frame| frame.tip.point.seq <= seq) {
             self.applied_tip = frame.tip;
         }
     }

@@ -25,8 +25,8 @@ use meridian_types::{
 };
 
 use crate::message::{LogPoint, Message};
-use crate::{Effect, Election, FenceResponse, Input, Marks, Rejection, ReplicationError, invariants};
-use doubt::Doubt;
+use crate::{Effect, Election, FenceResponse, Input, Marks, PublishRejection, ReplicationError, invariants};
+use doubt::LogDoubt;
 use follower::Follower;
 use leader::Leader;
 use log::{Log, LogTip};
@@ -42,7 +42,7 @@ pub enum ShardKind {
 
 /// The persisted state from which a replica starts.
 #[derive(Clone, Debug, Default)]
-pub struct Recovery {
+pub struct RecoveredState {
     /// The last applied frame. `None` if nothing is applied.
     pub applied: Option<AppliedMark>,
     /// The next offset of each lane, as of the applied mark.
@@ -80,20 +80,20 @@ pub struct Replica {
     last_active_epoch: LeaderEpoch,
     /// The number of the last probe (a follower's query for where its log matches the leader's).
     probe_attempts: u32,
-    /// Nodes that probed this replica for an epoch before it learnt that it leads that epoch. They are notified once it
-    /// does.
+    /// Followers whose `Probe` arrived before this replica learnt that it leads the probed epoch. They are sent
+    /// `NewLeader` once it starts to lead.
     early_probes: BTreeMap<NodeId, LeaderEpoch>,
     log: Log,
     marks: Marks,
     /// Number of producers that a leader caches in memory.
     producer_cache_size: usize,
     /// Set while damage may have destroyed the end of the log.
-    doubt: Option<Doubt>,
+    doubt: Option<LogDoubt>,
     /// Whether damage may have destroyed the record of an election promise. See `doubt.rs`.
     promise_maybe_lost: bool,
-    /// The highest fence epoch that was received while a promise may be lost. It is answered once placement reports the
-    /// latest epoch.
-    deferred_fence: Option<LeaderEpoch>,
+    /// The highest epoch of the election (fence) requests that arrived while an earlier promise may have been lost. The
+    /// request is answered once the placement group reports the latest epoch.
+    deferred_fence_epoch: Option<LeaderEpoch>,
     is_faulted: bool,
 }
 
@@ -104,7 +104,7 @@ impl Replica {
         local_node: NodeId,
         boot: Boot,
         kind: ShardKind,
-        recovery: Recovery,
+        recovery: RecoveredState,
         producer_cache_size: usize,
     ) -> Self {
         let applied_tip = recovery.applied.map_or_else(LogTip::default, |mark| LogTip {
@@ -124,8 +124,8 @@ impl Replica {
             pending_election: None,
             last_led_epoch: LeaderEpoch(0),
             last_active_epoch: LeaderEpoch(0),
-            // Start from the boot count, so that a late response to a probe of an earlier boot cannot match a new
-            // probe.
+            // Derive the first attempt number from the boot count, so that a late response to a probe from before a
+            // restart cannot match a new probe.
             probe_attempts: (boot.0 as u32).wrapping_sub(1) << 16,
             early_probes: BTreeMap::new(),
             log: Log::new(shard, applied_tip, recovery.next_offsets),
@@ -134,7 +134,7 @@ impl Replica {
             producer_cache_size,
             doubt: None,
             promise_maybe_lost: false,
-            deferred_fence: None,
+            deferred_fence_epoch: None,
             is_faulted: false,
         };
         replica.restore_promise_from_log();
@@ -156,8 +156,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Raises the promised epoch to that of the log's last frame, in case damage destroyed the promise record. This is
-    /// valid because a frame is accepted only after its epoch was promised.
+    /// Raises the promised epoch to the epoch of the log's last frame, in case damage destroyed the record of the
+    /// election promise. A replica accepts a frame only after promising its epoch, so this promise must have been made.
     fn restore_promise_from_log(&mut self) {
         if self.kind == ShardKind::Origin {
             let log_epoch = LeaderEpoch(self.log.tip().point.epoch.0);
@@ -186,13 +186,13 @@ impl Replica {
         }
     }
 
-    /// Returns the lookup that the caller must do before it passes `message` in [`Input::PeerMessage`]: find the newest
-    /// applied frame whose seq and epoch do not exceed the returned ones.
+    /// Returns the (seq, epoch) bound of the index lookup that `message` needs, if any. The caller must find the newest
+    /// applied frame within that bound, and pass it in [`Input::PeerMessage`].
     pub fn required_lookup(&self, message: &Message) -> Option<(Seq, LogEpoch)> {
         let Message::Probe { point, .. } = message else { return None };
         let is_leader = matches!(self.role, Role::Leader(_));
-        let in_memory = self.log.newest_point(point.seq, point.epoch).is_some();
-        (is_leader && point.seq > Seq::ZERO && !in_memory).then_some((point.seq, point.epoch))
+        let is_in_memory = self.log.newest_point(point.seq, point.epoch).is_some();
+        (is_leader && point.seq > Seq::ZERO && !is_in_memory).then_some((point.seq, point.epoch))
     }
 
     pub fn marks(&self) -> Marks {
@@ -235,10 +235,10 @@ impl Replica {
         }
     }
 
-    /// Returns whether this replica leads and has applied the first frame of its epoch. Only then does it accept
-    /// publishes, and is its committed mark authoritative.
+    /// Returns whether this replica leads and has applied the first frame of its epoch. Until then, it rejects
+    /// publishes and its commit position may be out of date.
     pub fn is_ready(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if self.marks.applied >= leader.first_seq)
+        matches!(&self.role, Role::Leader(leader) if self.marks.applied >= leader.first_committable_seq)
             && self.doubt.is_none()
     }
 
@@ -253,22 +253,23 @@ impl Replica {
         }
     }
 
-    /// Returns whether this replica leads, and a majority has everything that was in its log at the election. Elections
-    /// then no longer need any earlier replica set.
+    /// Returns whether this replica leads, and a majority has every frame that it had when it was elected. From then
+    /// on, elections need not consult any earlier replica set.
     pub fn is_settled(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if leader.quorum.majority_flushed() >= leader.settled_seq)
+        matches!(&self.role, Role::Leader(leader) if leader.quorum.majority_flushed_seq() >= leader.settled_seq)
     }
 
-    /// Returns the last applied frame that the leader knows to be on a majority of the current set. This can be below
-    /// the applied mark, which may have been reached under an earlier set.
+    /// Returns the last applied frame that the leader knows a majority of the current replica set to have. This can be
+    /// lower than the last applied frame, which may have been committed by an earlier replica set.
     pub fn durable_seq(&self) -> Seq {
         match &self.role {
-            Role::Leader(leader) => self.marks.applied.min(leader.quorum.majority_flushed()),
+            Role::Leader(leader) => self.marks.applied.min(leader.quorum.majority_flushed_seq()),
             Role::Idle | Role::Follower(_) => self.marks.applied,
         }
     }
 
-    /// Returns the flushed mark of a follower. `None` if `node` is not a follower, or this replica is not the leader.
+    /// Returns the last seq that a follower has flushed. `None` if `node` is not a follower, or this replica is not the
+    /// leader.
     pub fn flushed_by(&self, node: NodeId) -> Option<Seq> {
         match &self.role {
             Role::Leader(leader) => {
@@ -297,8 +298,8 @@ impl Replica {
             Input::StoreRows(rows) => self.store_rows(rows, now, out),
             Input::Read { request } => self.read_committed_mark(request, out),
             Input::Mirror { epoch, frame } => self.append_mirrored_frame(epoch, frame, out),
-            Input::Flushed { seq, chain } => self.on_flushed(seq, chain, out),
-            Input::Skipped(run) => self.skip_dropped_run(&run, out),
+            Input::Flushed { seq, chain_hash } => self.on_flushed(seq, chain_hash, out),
+            Input::SkippedDroppedRun(run) => self.skip_dropped_run(&run, out),
             Input::Applied(seq) => {
                 self.marks.applied = self.marks.applied.max(seq);
                 self.log.mark_applied(self.marks.applied);
@@ -312,7 +313,7 @@ impl Replica {
 
     fn on_fence(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         if self.promise_maybe_lost {
-            self.deferred_fence = self.deferred_fence.max(Some(epoch));
+            self.deferred_fence_epoch = self.deferred_fence_epoch.max(Some(epoch));
         } else if epoch > self.promised_epoch {
             self.promise_epoch(epoch, out);
             self.fence_pending = true;
@@ -320,10 +321,10 @@ impl Replica {
             || epoch <= self.last_active_epoch
             || !matches!(self.role, Role::Idle)
         {
-            // Reject a stale fence, and also one for an epoch in which the replica has led or followed, because its
-            // log end may then not be synced.
-            let promised = self.promised_epoch;
-            out.push(Effect::RespondToFence(FenceResponse::Rejected { epoch, promised }));
+            // Reject an election (fence) request for a stale epoch. Also reject one for an epoch in which this replica
+            // has led or followed, because its log end may not be synced.
+            let promised_epoch = self.promised_epoch;
+            out.push(Effect::RespondToFence(FenceResponse::Rejected { epoch, promised: promised_epoch }));
         } else if self.synced_promised_epoch == epoch {
             self.respond_to_fence(out);
         } else {
@@ -350,7 +351,7 @@ impl Replica {
         if let Role::Leader(leader) = std::mem::replace(&mut self.role, Role::Idle) {
             out.push(Effect::StopFeeding);
             for request in leader.pending_requests() {
-                out.push(Effect::Reject { request, reason: Rejection::NotLeader });
+                out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
             }
         }
     }
@@ -360,8 +361,8 @@ impl Replica {
         if epoch != self.promised_epoch {
             return;
         }
-        // Evaluate the pending fence request again, because the replica may have been removed and truncated its log
-        // meanwhile.
+        // Evaluate the pending election (fence) request again. While the promise was syncing, the replica may have
+        // been removed from the replica set and truncated its log.
         if std::mem::take(&mut self.fence_pending) {
             self.on_fence(epoch, out);
         }
@@ -370,19 +371,19 @@ impl Replica {
         }
     }
 
-    /// Answers the fence request with the log end. That end is durable, because all earlier writes were synced with the
-    /// promise and none followed.
+    /// Answers an election's fence request with the log end. The log end is durable, because syncing the promise also
+    /// synced all earlier writes, and nothing was appended since.
     fn respond_to_fence(&mut self, out: &mut Vec<Effect>) {
         self.fence_pending = false;
         let doubt_from = self.doubt_from();
-        let end = match doubt_from {
+        let intact_log_end = match doubt_from {
             Some(from) => self.log.point_at(from.prev()).unwrap_or_else(|| self.log.applied_point()),
             None => self.log_end(),
         };
         let epoch = self.promised_epoch;
         out.push(Effect::RespondToFence(FenceResponse::Promised {
             epoch,
-            end: end.to_log_end(),
+            end: intact_log_end.to_log_end(),
             doubt_from,
         }));
     }
@@ -425,8 +426,9 @@ impl Replica {
         if let Some(epoch) = message.epoch()
             && epoch < self.promised_epoch
         {
-            let promised = self.promised_epoch;
-            return out.push(Effect::Send { to: node, message: Message::Fenced { promised } });
+            let promised_epoch = self.promised_epoch;
+            return out
+                .push(Effect::Send { to: node, message: Message::Fenced { promised: promised_epoch } });
         }
         match message {
             Message::NewLeader { epoch } => self.on_new_leader(node, epoch, out),
@@ -445,10 +447,10 @@ impl Replica {
             }
             Message::Committed { epoch, seq } => self.on_committed(epoch, seq, out),
             Message::Confirm { epoch, round } => self.on_confirm(node, epoch, round, out),
-            Message::Fenced { promised } => {
+            Message::Fenced { promised: promised_epoch } => {
                 // Step down if the sender has promised a higher epoch. Placement announces the next leader.
                 let current_epoch = self.leader_epoch().or(self.followed_leader().map(|(_, epoch)| epoch));
-                if current_epoch.is_some_and(|epoch| epoch < promised) {
+                if current_epoch.is_some_and(|epoch| epoch < promised_epoch) {
                     self.step_down(out);
                 }
             }
@@ -456,8 +458,8 @@ impl Replica {
     }
 
     fn on_flushed(&mut self, seq: Seq, chain: ChainHash, out: &mut Vec<Effect>) {
-        // Ignore the flush of a frame that has since been truncated. The truncation's own sync reports the frames
-        // before it.
+        // Ignore the flush report of a frame that has since been truncated. The earlier frames are reported as flushed
+        // when the truncation is synced.
         let is_in_log = self.log.point_at(seq).is_some_and(|point| point.matches(seq, chain));
         if !is_in_log {
             return;
@@ -468,8 +470,8 @@ impl Replica {
         self.commit_and_apply(out);
     }
 
-    /// Returns whether the log is known to contain the leader's frame `seq`. A follower's uncommitted frames may still be
-    /// truncated until its probe is answered.
+    /// Returns whether the log is known to contain the leader's frame `seq`. A follower's uncommitted frames do not
+    /// count until the leader has confirmed where their logs match, because they may still be truncated.
     pub fn contains(&self, seq: Seq) -> bool {
         let is_probing = matches!(&self.role, Role::Follower(follower) if !follower.is_matched());
         seq <= if is_probing { self.marks.committed.min(self.log_end().seq) } else { self.log_end().seq }
@@ -477,7 +479,7 @@ impl Replica {
 
     /// Returns whether a checkpoint received in `epoch` may be installed, skipping the frames that it replaces. `None`
     /// means not yet: earlier frames are unapplied, or the log is not matched with the leader's.
-    pub fn may_skip(&self, epoch: LeaderEpoch) -> Option<bool> {
+    pub fn may_install_checkpoint(&self, epoch: LeaderEpoch) -> Option<bool> {
         let is_matched = match &self.role {
             Role::Leader(leader) if leader.epoch == epoch && self.kind == ShardKind::Mirror => true,
             Role::Follower(follower) if follower.epoch == epoch => follower.is_matched(),
@@ -490,17 +492,17 @@ impl Replica {
         self.marks.applied == self.marks.appended
     }
 
-    /// Advances the log past frames that the sender had already deleted. They were committed, and the checkpoint that
-    /// replaces them is stored locally.
+    /// Advances the log past a run of committed frames that the sender had already deleted. The checkpoint that
+    /// replaces the run must be stored locally.
     fn skip_dropped_run(&mut self, run: &DroppedRun, out: &mut Vec<Effect>) {
-        let mark = run.end();
-        if !self.is_all_applied() || mark.seq <= self.marks.applied {
+        let run_end = run.end();
+        if !self.is_all_applied() || run_end.seq <= self.marks.applied {
             return;
         }
         let lane_end_offsets = run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end));
-        let point = LogPoint { seq: mark.seq, epoch: mark.log_epoch, chain_hash: mark.chain_hash };
-        self.log.skip(LogTip { point, hlc: mark.hlc }, lane_end_offsets);
-        let seq = mark.seq;
+        let point = LogPoint { seq: run_end.seq, epoch: run_end.log_epoch, chain_hash: run_end.chain_hash };
+        self.log.skip_to(LogTip { point, hlc: run_end.hlc }, lane_end_offsets);
+        let seq = run_end.seq;
         self.marks =
             Marks { appended: seq, flushed: seq, committed: self.marks.committed.max(seq), applied: seq };
         if let Role::Follower(follower) = &mut self.role {
@@ -512,7 +514,8 @@ impl Replica {
         self.commit_and_apply(out);
     }
 
-    /// Restores the committed mark from the volume's applied mark, because applied frames were committed.
+    /// Restores the commit position from the last applied seq recorded in the volume, because only committed frames are
+    /// applied.
     fn on_recovered_applied_mark(&mut self, seq: Seq, out: &mut Vec<Effect>) {
         let intact_end =
             self.doubt_from().map_or(self.marks.flushed, |from| self.marks.flushed.min(from.prev()));
@@ -532,17 +535,17 @@ impl Replica {
         if let Role::Leader(leader) = &mut self.role {
             let Marks { appended, flushed, .. } = self.marks;
             leader.quorum.record_flush(self.local_node, invariants::local_quorum_seq(appended, flushed));
-            let majority_flushed = leader.quorum.majority_flushed();
+            let majority_flushed = leader.quorum.majority_flushed_seq();
             if majority_flushed > self.marks.committed
-                && invariants::may_commit(majority_flushed, leader.first_seq)
+                && invariants::may_commit(majority_flushed, leader.first_committable_seq)
             {
                 self.marks.committed = majority_flushed;
                 leader.acknowledge(majority_flushed, out);
             }
         }
-        let through = self.marks.last_applicable_seq();
-        if through > self.marks.applied {
-            out.push(Effect::Apply { through });
+        let last_applicable_seq = self.marks.last_applicable_seq();
+        if last_applicable_seq > self.marks.applied {
+            out.push(Effect::Apply { through: last_applicable_seq });
         }
     }
 }

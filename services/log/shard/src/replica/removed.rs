@@ -9,10 +9,11 @@ use super::{Replica, Role};
 use crate::Effect;
 
 impl Replica {
-    /// Truncates the uncommitted frames. `epoch` is the latest epoch that this node knows.
+    /// Truncates the uncommitted frames after this node has left the replica set. `epoch` is the latest epoch that this
+    /// node knows.
     ///
-    /// Does nothing if the replica has promised a later epoch, because it is then in a set that this node does not know
-    /// yet. The same applies to a learner, which follows without being in any set.
+    /// Does nothing if the replica has promised a later epoch, because it then belongs to a newer replica set. Also
+    /// does nothing for a learner, which follows without being in any set.
     pub(super) fn on_removed(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         // Leave a log that may be damaged untouched.
         let is_intact = self.doubt.is_none() && !self.promise_maybe_lost && !self.is_faulted;
@@ -26,10 +27,10 @@ impl Replica {
         if epoch < self.promised_epoch || !is_idle {
             return;
         }
-        // The log end is about to change, so any fence for this epoch must be rejected from now on.
+        // The log end is about to change, so election (fence) requests for this epoch must be rejected from now on.
         self.last_active_epoch = epoch;
-        // Truncate on a mirror too, instead of applying. Applied frames count as stored by the region, but cannot be
-        // fetched from a node outside the replica set.
+        // Truncate a mirror's uncommitted frames too, although its origin committed them. If applied, they would count
+        // as stored by the region, yet nobody can fetch them from a node outside the replica set.
         let last_committed =
             self.log.point_at(self.marks.committed).unwrap_or_else(|| self.log.applied_point());
         if last_committed.seq < self.marks.appended {

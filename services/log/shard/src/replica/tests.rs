@@ -19,7 +19,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(kind: ShardKind) -> Self {
-        let replica = Replica::recover(SHARD, LOCAL_NODE, Boot(1), kind, Recovery::default(), 16);
+        let replica = Replica::recover(SHARD, LOCAL_NODE, Boot(1), kind, RecoveredState::default(), 16);
         Self { replica, frames: Vec::new(), effects: Vec::new() }
     }
 
@@ -57,12 +57,13 @@ impl Fixture {
 
     /// Reports that the volume has synced up to `seq`.
     fn flush_to(&mut self, seq: u64) -> Vec<Effect> {
-        let chain = self.replica.log.point_at(Seq(seq)).map_or(ChainHash::GENESIS, |point| point.chain_hash);
-        self.step(Input::Flushed { seq: Seq(seq), chain })
+        let chain_hash =
+            self.replica.log.point_at(Seq(seq)).map_or(ChainHash::GENESIS, |point| point.chain_hash);
+        self.step(Input::Flushed { seq: Seq(seq), chain_hash })
     }
 
     /// Delivers a frame from a link, requested in the current epoch.
-    fn mirror(&mut self, frame: Frame) -> Vec<Effect> {
+    fn deliver_mirrored(&mut self, frame: Frame) -> Vec<Effect> {
         let epoch = self.replica.leader_epoch().unwrap_or_default();
         self.step(Input::Mirror { epoch, frame })
     }
@@ -94,14 +95,14 @@ fn applied_through(effects: &[Effect]) -> Option<Seq> {
     effects.iter().rev().find_map(|e| if let Effect::Apply { through } = e { Some(*through) } else { None })
 }
 
-fn acks(effects: &[Effect]) -> Vec<(u64, Ack)> {
+fn acks_in(effects: &[Effect]) -> Vec<(u64, Ack)> {
     effects
         .iter()
         .filter_map(|e| if let Effect::Ack { request, ack } = e { Some((request.0, *ack)) } else { None })
         .collect()
 }
 
-fn rejections(effects: &[Effect]) -> Vec<Rejection> {
+fn rejections_in(effects: &[Effect]) -> Vec<PublishRejection> {
     effects
         .iter()
         .filter_map(|e| if let Effect::Reject { reason, .. } = e { Some(reason.clone()) } else { None })
@@ -111,7 +112,10 @@ fn rejections(effects: &[Effect]) -> Vec<Rejection> {
 #[test]
 fn promises_before_leading_and_starts_epoch_before_publishes() {
     let mut fixture = Fixture::new(ShardKind::Origin);
-    assert_eq!(rejections(&fixture.step(Input::Publish(build_publish(1, 1, None)))), [Rejection::NotLeader]);
+    assert_eq!(
+        rejections_in(&fixture.step(Input::Publish(build_publish(1, 1, None)))),
+        [PublishRejection::NotLeader]
+    );
     fixture.step(elected_input(1, 1, &[1]));
     assert!(fixture.frames.is_empty(), "nothing is led that was not promised");
     let effects = fixture.step(Input::Fence { epoch: LeaderEpoch(1) });
@@ -127,8 +131,8 @@ fn promises_before_leading_and_starts_epoch_before_publishes() {
     fixture.step(elected_input(1, 1, &[1]));
     assert_eq!(fixture.frames[0].header.kind, FrameKind::EpochStart);
     assert_eq!(
-        rejections(&fixture.step(Input::Publish(build_publish(2, 1, None)))),
-        [Rejection::NotLeader],
+        rejections_in(&fixture.step(Input::Publish(build_publish(2, 1, None)))),
+        [PublishRejection::NotLeader],
         "not applied yet"
     );
     fixture.flush_all();
@@ -140,12 +144,12 @@ fn promises_before_leading_and_starts_epoch_before_publishes() {
 fn ack_waits_for_flush() {
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
-    assert!(acks(&fixture.step(Input::Publish(build_publish(1, 3, None)))).is_empty());
-    assert!(acks(&fixture.step(Input::Publish(build_publish(2, 2, None)))).is_empty());
-    let first_acks = acks(&fixture.flush_to(2));
+    assert!(acks_in(&fixture.step(Input::Publish(build_publish(1, 3, None)))).is_empty());
+    assert!(acks_in(&fixture.step(Input::Publish(build_publish(2, 2, None)))).is_empty());
+    let first_acks = acks_in(&fixture.flush_to(2));
     assert_eq!(first_acks.len(), 1);
     assert_eq!((first_acks[0].0, first_acks[0].1.base_offset), (1, Offset(0)));
-    let second_acks = acks(&fixture.flush_to(3));
+    let second_acks = acks_in(&fixture.flush_to(3));
     assert_eq!((second_acks[0].0, second_acks[0].1.base_offset), (2, Offset(3)));
     assert!(second_acks[0].1.hlc > first_acks[0].1.hlc);
 }
@@ -161,9 +165,15 @@ fn commits_on_majority_and_applies_after_local_flush() {
     for node in [2, 3] {
         let out = fixture.receive(
             node,
-            Message::Probe { epoch, attempt: 1, point: LogPoint::START, in_doubt: false, is_trusted: false },
+            Message::Probe {
+                epoch,
+                attempt: 1,
+                point: LogPoint::START,
+                in_doubt: false,
+                is_known_to_match: false,
+            },
         );
-        assert!(matches!(out[1], Effect::Feed { after: Seq::ZERO, .. }));
+        assert!(matches!(out[1], Effect::StartFeeding { after: Seq::ZERO, .. }));
     }
     assert!(applied_through(&fixture.receive(2, flushed_message(1))).is_none());
     let out = fixture.receive(3, flushed_message(1));
@@ -178,7 +188,13 @@ fn ignores_flush_reports_from_other_epoch_or_set() {
     let epoch = LeaderEpoch(1);
     fixture.receive(
         2,
-        Message::Probe { epoch, attempt: 1, point: LogPoint::START, in_doubt: false, is_trusted: false },
+        Message::Probe {
+            epoch,
+            attempt: 1,
+            point: LogPoint::START,
+            in_doubt: false,
+            is_known_to_match: false,
+        },
     );
     fixture.flush_to(1);
     let flushed_message = |epoch, set| Message::Flushed { epoch, set: SetVersion(set), seq: Seq(1) };
@@ -217,11 +233,11 @@ fn acks_retry_with_original_offset_after_commit() {
     fixture.step(Input::Publish(build_publish(2, 2, Some((7, 4)))));
     let retry_effects = fixture.step(Input::Publish(build_publish(3, 4, Some((7, 0)))));
     assert!(retry_effects.is_empty(), "the original is not committed (fault 17)");
-    let acked = acks(&fixture.flush_all());
-    assert_eq!(acked.len(), 3);
-    let retry_ack = acked.iter().find(|(request, _)| *request == 3).unwrap().1;
+    let all_acks = acks_in(&fixture.flush_all());
+    assert_eq!(all_acks.len(), 3);
+    let retry_ack = all_acks.iter().find(|(request, _)| *request == 3).unwrap().1;
     assert!(retry_ack.is_duplicate && retry_ack.base_offset == Offset(0));
-    let late_retry_acks = acks(&fixture.step(Input::Publish(build_publish(4, 2, Some((7, 4))))));
+    let late_retry_acks = acks_in(&fixture.step(Input::Publish(build_publish(4, 2, Some((7, 4))))));
     assert!(late_retry_acks[0].1.is_duplicate && late_retry_acks[0].1.base_offset == Offset(4));
     assert_eq!(fixture.frames.len(), 3, "one epoch start, two batches, no twin");
 }
@@ -244,22 +260,28 @@ fn outdated_partitioning_acks_duplicates_and_rejects_new_batches() {
     fixture.flush_all();
     fixture.step(keyed_publish(1, Some((7, 0)), 8, false));
     fixture.flush_all();
-    let retry_ack = acks(&fixture.step(keyed_publish(2, Some((7, 0)), 2, false)));
+    let retry_ack = acks_in(&fixture.step(keyed_publish(2, Some((7, 0)), 2, false)));
     assert!(retry_ack[0].1.is_duplicate);
-    let partitions_changed =
-        |is_next_in_sequence| [Rejection::PartitionsChanged { partitions: 8, is_next_in_sequence }];
-    assert_eq!(rejections(&fixture.step(keyed_publish(3, Some((7, 1)), 2, false))), partitions_changed(true));
+    let partitions_changed_rejection =
+        |is_next_in_sequence| [PublishRejection::PartitionsChanged { partitions: 8, is_next_in_sequence }];
     assert_eq!(
-        rejections(&fixture.step(keyed_publish(4, Some((7, 2)), 2, false))),
-        partitions_changed(false),
+        rejections_in(&fixture.step(keyed_publish(3, Some((7, 1)), 2, false))),
+        partitions_changed_rejection(true)
+    );
+    assert_eq!(
+        rejections_in(&fixture.step(keyed_publish(4, Some((7, 2)), 2, false))),
+        partitions_changed_rejection(false),
         "out of sequence"
     );
     assert_eq!(
-        rejections(&fixture.step(keyed_publish(5, Some((9, 2)), 2, false))),
-        partitions_changed(false),
+        rejections_in(&fixture.step(keyed_publish(5, Some((9, 2)), 2, false))),
+        partitions_changed_rejection(false),
         "not known"
     );
-    assert_eq!(rejections(&fixture.step(keyed_publish(6, None, 2, false))), partitions_changed(false));
+    assert_eq!(
+        rejections_in(&fixture.step(keyed_publish(6, None, 2, false))),
+        partitions_changed_rejection(false)
+    );
     assert_eq!(fixture.frames.len(), 2, "one epoch start, one batch");
 }
 
@@ -268,14 +290,17 @@ fn producer_continues_sequence_in_new_partition() {
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
     assert_eq!(
-        rejections(&fixture.step(keyed_publish(1, Some((7, 5)), 8, false))),
-        [Rejection::ProducerExpired]
+        rejections_in(&fixture.step(keyed_publish(1, Some((7, 5)), 8, false))),
+        [PublishRejection::ProducerExpired]
     );
     fixture.step(keyed_publish(2, Some((7, 5)), 8, true));
     fixture.step(keyed_publish(3, Some((7, 6)), 8, false));
-    assert_eq!(acks(&fixture.flush_all()).len(), 2);
-    let out_of_sequence = Rejection::OutOfSequence { received: 8, expected: 7 };
-    assert_eq!(rejections(&fixture.step(keyed_publish(4, Some((7, 8)), 8, true))), [out_of_sequence]);
+    assert_eq!(acks_in(&fixture.flush_all()).len(), 2);
+    let out_of_sequence_rejection = PublishRejection::OutOfSequence { received: 8, expected: 7 };
+    assert_eq!(
+        rejections_in(&fixture.step(keyed_publish(4, Some((7, 8)), 8, true))),
+        [out_of_sequence_rejection]
+    );
 }
 
 /// A deposed leader may simply not have seen the batch, so a rejection from it would make the client publish a
@@ -287,29 +312,39 @@ fn rejects_batch_only_after_majority_confirms_leader() {
     let epoch = LeaderEpoch(1);
     fixture.receive(
         2,
-        Message::Probe { epoch, attempt: 1, point: LogPoint::START, in_doubt: false, is_trusted: false },
+        Message::Probe {
+            epoch,
+            attempt: 1,
+            point: LogPoint::START,
+            in_doubt: false,
+            is_known_to_match: false,
+        },
     );
     let out = fixture.receive(2, Message::Flushed { epoch, set: SetVersion(1), seq: Seq(1) });
     fixture.step(Input::Applied(applied_through(&out).expect("a majority should have flushed the frame")));
     let effects = fixture.step(keyed_publish(1, Some((7, 0)), 2, false));
-    assert_eq!(rejections(&effects), []);
-    let round = effects.iter().find_map(|effect| match effect {
-        Effect::Send { message: Message::Confirm { round, .. }, .. } => Some(*round),
+    assert_eq!(rejections_in(&effects), []);
+    let confirmation_round = effects.iter().find_map(|effect| match effect {
+        Effect::Send { message: Message::Confirm { round: confirmation_round, .. }, .. } => {
+            Some(*confirmation_round)
+        }
         _ => None,
     });
-    let confirmed_message = Message::Confirmed { epoch: LeaderEpoch(1), round: round.expect("it asks") };
-    let partitions_changed = Rejection::PartitionsChanged { partitions: 8, is_next_in_sequence: true };
-    assert_eq!(rejections(&fixture.receive(2, confirmed_message)), [partitions_changed]);
+    let confirmed_message =
+        Message::Confirmed { epoch: LeaderEpoch(1), round: confirmation_round.expect("it asks") };
+    let partitions_changed_rejection =
+        PublishRejection::PartitionsChanged { partitions: 8, is_next_in_sequence: true };
+    assert_eq!(rejections_in(&fixture.receive(2, confirmed_message)), [partitions_changed_rejection]);
     fixture.step(keyed_publish(2, Some((7, 0)), 2, false));
     assert_eq!(
-        rejections(&fixture.step(keyed_publish(3, Some((7, 5)), 8, false))),
+        rejections_in(&fixture.step(keyed_publish(3, Some((7, 5)), 8, false))),
         [],
         "an unknown producer"
     );
     fixture.step(keyed_publish(4, Some((9, 0)), 8, false));
-    assert_eq!(rejections(&fixture.step(keyed_publish(5, Some((9, 5)), 8, false))), [], "out of sequence");
+    assert_eq!(rejections_in(&fixture.step(keyed_publish(5, Some((9, 5)), 8, false))), [], "out of sequence");
     let fence_effects = fixture.step(Input::Fence { epoch: LeaderEpoch(5) });
-    assert_eq!(rejections(&fence_effects), vec![Rejection::NotLeader; 4]);
+    assert_eq!(rejections_in(&fence_effects), vec![PublishRejection::NotLeader; 4]);
 }
 
 #[test]
@@ -324,8 +359,8 @@ fn detects_retry_in_replayed_frames() {
     fixture.make_leader(2, &[1]);
     fixture.replica.load_producer(StreamId(1), Partition(0), ProducerId(7), None, None);
     fixture.flush_all();
-    let acked = acks(&fixture.step(Input::Publish(build_publish(1, 4, Some((7, 0))))));
-    assert!(acked[0].1.is_duplicate && acked[0].1.seq == Seq(2));
+    let all_acks = acks_in(&fixture.step(Input::Publish(build_publish(1, 4, Some((7, 0))))));
+    assert!(all_acks[0].1.is_duplicate && all_acks[0].1.seq == Seq(2));
 }
 
 #[test]
@@ -334,14 +369,17 @@ fn fenced_leader_stops_committing_and_returns_not_leader() {
     fixture.flush_all();
     fixture.step(Input::Publish(build_publish(1, 1, None)));
     let out = fixture.step(Input::Fence { epoch: LeaderEpoch(5) });
-    assert_eq!(rejections(&out), [Rejection::NotLeader]);
-    assert!(acks(&fixture.flush_to(2)).is_empty(), "a fenced leader acknowledges nothing (fault 38)");
+    assert_eq!(rejections_in(&out), [PublishRejection::NotLeader]);
+    assert!(acks_in(&fixture.flush_to(2)).is_empty(), "a fenced leader acknowledges nothing (fault 38)");
     assert_eq!(fixture.replica.marks().committed, Seq(1));
-    assert_eq!(rejections(&fixture.step(Input::Publish(build_publish(2, 1, None)))), [Rejection::NotLeader]);
+    assert_eq!(
+        rejections_in(&fixture.step(Input::Publish(build_publish(2, 1, None)))),
+        [PublishRejection::NotLeader]
+    );
     let out = fixture.step(Input::Fence { epoch: LeaderEpoch(4) });
-    let rejected = FenceResponse::Rejected { epoch: LeaderEpoch(4), promised: LeaderEpoch(5) };
+    let rejected_response = FenceResponse::Rejected { epoch: LeaderEpoch(4), promised: LeaderEpoch(5) };
     assert!(
-        matches!(out[..], [Effect::RespondToFence(answer)] if answer == rejected),
+        matches!(out[..], [Effect::RespondToFence(answer)] if answer == rejected_response),
         "a lower fence changes nothing"
     );
     fixture.step(elected_input(4, 1, &[1]));
@@ -390,7 +428,7 @@ fn removed_mirror_replica_does_not_apply_uncommitted_frames() {
     let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     origin.flush_all();
     let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1, 2, 3]);
-    mirror.mirror(origin.frames[0].clone());
+    mirror.deliver_mirrored(origin.frames[0].clone());
     assert_eq!(applied_through(&mirror.flush_all()), None);
     let out = mirror.step(Input::Removed { epoch: LeaderEpoch(2) });
     assert_eq!(applied_through(&out), None);
@@ -406,9 +444,9 @@ fn mirror_appends_in_order_and_faults_on_divergence() {
     }
     let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
     for frame in &origin.frames[..3] {
-        mirror.mirror(frame.clone());
+        mirror.deliver_mirrored(frame.clone());
     }
-    mirror.mirror(origin.frames[1].clone());
+    mirror.deliver_mirrored(origin.frames[1].clone());
     assert_eq!(mirror.frames, origin.frames[..3], "byte for byte, nothing of its own, nothing twice");
     assert_eq!(applied_through(&mirror.flush_all()), Some(Seq(3)));
 
@@ -418,12 +456,12 @@ fn mirror_appends_in_order_and_faults_on_divergence() {
     for i in 0..4 {
         diverged_origin.step(Input::Publish(build_publish(i + 10, 1, None)));
     }
-    let out = mirror.mirror(diverged_origin.frames[3].clone());
+    let out = mirror.deliver_mirrored(diverged_origin.frames[3].clone());
     assert!(matches!(
         out[..],
         [Effect::Fault(ReplicationError::ChainMismatch { seq: Seq(4), last: Seq(3) })]
     ));
-    assert!(mirror.mirror(origin.frames[3].clone()).is_empty(), "a faulted copy takes nothing");
+    assert!(mirror.deliver_mirrored(origin.frames[3].clone()).is_empty(), "a faulted copy takes nothing");
 }
 
 /// A mirror leader drops frames that arrive between two of its epochs. A link that missed the epoch change then sends
@@ -437,7 +475,7 @@ fn mirror_ignores_frames_requested_in_earlier_epoch() {
     }
     let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
     let old_epoch = mirror.replica.leader_epoch().expect("it leads");
-    mirror.mirror(origin.frames[0].clone());
+    mirror.deliver_mirrored(origin.frames[0].clone());
     mirror.step(Input::Fence { epoch: LeaderEpoch(9) });
     mirror.step(Input::Mirror { epoch: old_epoch, frame: origin.frames[1].clone() });
     mirror.step(Input::Promised { epoch: LeaderEpoch(9) });
@@ -445,7 +483,7 @@ fn mirror_ignores_frames_requested_in_earlier_epoch() {
     assert_eq!(mirror.replica.leader_epoch(), Some(LeaderEpoch(9)));
     assert!(mirror.step(Input::Mirror { epoch: old_epoch, frame: origin.frames[2].clone() }).is_empty());
     for frame in &origin.frames[1..] {
-        mirror.mirror(frame.clone());
+        mirror.deliver_mirrored(frame.clone());
     }
     assert_eq!(mirror.frames, origin.frames, "the frames are fetched again");
 }
@@ -456,7 +494,7 @@ fn mirror_rejects_seq_gap() {
     origin.flush_all();
     origin.step(Input::Publish(build_publish(1, 1, None)));
     let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
-    let out = mirror.mirror(origin.frames[1].clone());
+    let out = mirror.deliver_mirrored(origin.frames[1].clone());
     assert!(matches!(out[..], [Effect::Fault(ReplicationError::OutOfOrder { .. })]));
     assert!(mirror.frames.is_empty());
 }
@@ -468,30 +506,37 @@ fn mirror_rejects_frame_without_events() {
     origin.step(Input::Publish(build_publish(1, 1, None)));
     for events in [0, 1] {
         let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
-        mirror.mirror(origin.frames[0].clone());
+        mirror.deliver_mirrored(origin.frames[0].clone());
         let header = FrameHeader { events, ..origin.frames[1].header };
         let frame =
             Frame::build(header, origin.frames[0].header.chain_hash, origin.frames[1].payload.clone());
-        let out = mirror.mirror(frame);
-        let rejected = matches!(out[..], [Effect::Fault(ReplicationError::OutOfOrder { seq: Seq(2), .. })]);
-        assert_eq!(rejected, events == 0, "it would end the process at each start");
+        let out = mirror.deliver_mirrored(frame);
+        let rejected_response =
+            matches!(out[..], [Effect::Fault(ReplicationError::OutOfOrder { seq: Seq(2), .. })]);
+        assert_eq!(rejected_response, events == 0, "it would end the process at each start");
     }
 }
 
 #[test]
 fn mirror_rejects_publishes_and_frames_of_other_shards() {
     let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
-    assert_eq!(rejections(&mirror.step(Input::Publish(build_publish(1, 1, None)))), [Rejection::NotLeader]);
+    assert_eq!(
+        rejections_in(&mirror.step(Input::Publish(build_publish(1, 1, None)))),
+        [PublishRejection::NotLeader]
+    );
     let other_shard =
         ShardId { origin: Origin { region: RegionId(1), incarnation: Incarnation(2) }, no: ShardNo(3) };
     let mut origin =
-        Replica::recover(other_shard, LOCAL_NODE, Boot(1), ShardKind::Origin, Recovery::default(), 16);
+        Replica::recover(other_shard, LOCAL_NODE, Boot(1), ShardKind::Origin, RecoveredState::default(), 16);
     let mut out = Vec::new();
     origin.step(Input::Fence { epoch: LeaderEpoch(1) }, NOW, &mut out);
     origin.step(Input::Promised { epoch: LeaderEpoch(1) }, NOW, &mut out);
     origin.step(elected_input(1, 1, &[1]), NOW, &mut out);
     let Some(Effect::Append(frame)) = out.pop() else { panic!("expected an EpochStart frame") };
-    assert!(matches!(mirror.mirror(frame)[..], [Effect::Fault(ReplicationError::OutOfOrder { .. })]));
+    assert!(matches!(
+        mirror.deliver_mirrored(frame)[..],
+        [Effect::Fault(ReplicationError::OutOfOrder { .. })]
+    ));
 }
 
 #[test]
@@ -499,16 +544,19 @@ fn damaged_replica_does_not_lead() {
     let mut fixture = Fixture::new(ShardKind::Origin);
     fixture.replica.set_doubt(Seq(4));
     let out = fixture.make_leader(1, &[1]);
-    let reports_doubt = out.iter().any(|effect| {
+    let reports_possible_loss = out.iter().any(|effect| {
         matches!(effect, Effect::RespondToFence(FenceResponse::Promised { doubt_from: Some(Seq(4)), .. }))
     });
-    assert!(reports_doubt, "it says so to whoever elects");
+    assert!(reports_possible_loss, "it says so to whoever elects");
     assert!(fixture.frames.is_empty());
-    assert_eq!(rejections(&fixture.step(Input::Publish(build_publish(1, 1, None)))), [Rejection::Damaged]);
+    assert_eq!(
+        rejections_in(&fixture.step(Input::Publish(build_publish(1, 1, None)))),
+        [PublishRejection::Damaged]
+    );
 }
 
 #[test]
-fn clears_doubt_of_shard_that_never_had_a_leader() {
+fn trusts_damaged_shard_that_never_had_a_leader() {
     for (kind, stored_frames, never_led, should_lead) in [
         (ShardKind::Origin, 0, true, true),
         (ShardKind::Origin, 0, false, false),

@@ -21,7 +21,7 @@ const FAST_CLEANER: CleanerConfig = CleanerConfig {
     removal_grace_period: Duration::from_millis(10),
 };
 
-fn lane() -> Lane {
+fn test_lane() -> Lane {
     Lane { stream: STREAM, partition: partition_in_shard(0), origin: LOCAL_ORIGIN }
 }
 
@@ -36,27 +36,27 @@ async fn clean_until(
     is_done: impl Fn(&NodeProcess) -> bool,
 ) {
     let host = process.host.clone();
-    let cleaner = tokio::spawn(async move {
+    let cleaner_task = tokio::spawn(async move {
         host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
     });
     for _ in 0..2_000 {
         if is_done(process) {
-            cleaner.abort();
+            cleaner_task.abort();
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let dead = process.index.dead_bytes_by_file();
-    panic!("{} bytes are left; dead: {dead:?}", process.host.stored_bytes());
+    let dead_bytes_by_file = process.index.dead_bytes_by_file();
+    panic!("{} bytes are left; dead: {dead_bytes_by_file:?}", process.host.stored_bytes());
 }
 
 /// Returns the lane's start offset, end offset and frames.
 fn retained_lane_contents(process: &NodeProcess) -> (Offset, Offset, Vec<Frame>) {
     let reader = process.host.reader();
-    let state = reader.lane(lane()).expect("an index").expect("a lane");
+    let state = reader.lane(test_lane()).expect("an index").expect("a lane");
     let (mut frames, mut next_offset): (Vec<Frame>, _) = (Vec::new(), state.start);
     while next_offset < state.end {
-        frames.extend(reader.lane_frames(lane(), next_offset, 1 << 20).expect("readable").frames);
+        frames.extend(reader.lane_frames(test_lane(), next_offset, 1 << 20).expect("readable").frames);
         next_offset = frames.last().expect("a frame").header.next_offset();
     }
     (state.start, state.end, frames)
@@ -65,33 +65,33 @@ fn retained_lane_contents(process: &NodeProcess) -> (Offset, Offset, Vec<Frame>)
 /// Returns whether the process has all the given frames. It may have more, because expired frames are mirrored too
 /// until their file is compacted.
 fn contains_all(process: &NodeProcess, (start, end, frames): &(Offset, Offset, Vec<Frame>)) -> bool {
-    let actual = retained_lane_contents(process);
-    actual.0 <= *start && actual.1 == *end && actual.2.ends_with(frames)
+    let actual_contents = retained_lane_contents(process);
+    actual_contents.0 <= *start && actual_contents.1 == *end && actual_contents.2.ends_with(frames)
 }
 
 /// Returns whether all frames before the lane's start are dropped, so that a mirror cannot receive them.
-fn is_all_dropped(process: &NodeProcess) -> bool {
-    let dropped = process.index.dropped_range(local_shard(0), Seq(1)).expect("an index");
+fn are_expired_frames_dropped(process: &NodeProcess) -> bool {
+    let dropped_range = process.index.dropped_range(local_shard(0), Seq(1)).expect("an index");
     let first_retained_seq = retained_lane_contents(process).2.first().map(|frame| frame.header.seq);
-    dropped.map(|(_, last_seq, _)| last_seq.next()) == first_retained_seq
+    dropped_range.map(|(_, last_seq, _)| last_seq.next()) == first_retained_seq
 }
 
 /// Sends all missing frames from one process to its mirror, as a link does.
 async fn catch_up_mirror(source: &NodeProcess, mirror: &NodeProcess) {
     let shard = local_shard(0);
     let mirror_shard = mirror.host.get_or_open(shard).expect("a copy");
-    let mut watch = mirror_shard.watch_progress();
-    watch.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
-    let end = source.host.get(shard).expect("open").progress().applied;
+    let mut progress_rx = mirror_shard.watch_progress();
+    progress_rx.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
+    let source_applied_seq = source.host.get(shard).expect("open").progress().applied;
     loop {
         let progress = mirror_shard.progress();
-        if progress.applied >= end {
+        if progress.applied >= source_applied_seq {
             return;
         }
         let frames = source.host.reader().frames(shard, progress.appended.next(), 20_000).expect("readable");
         let last_seq = frames.last().expect("a frame").header.last_seq();
-        assert!(mirror_shard.mirror(progress.leader_epoch.expect("it leads"), frames).await);
-        let applied = watch.wait_for(|progress| progress.applied >= last_seq);
+        assert!(mirror_shard.append_mirrored(progress.leader_epoch.expect("it leads"), frames).await);
+        let applied = progress_rx.wait_for(|progress| progress.applied >= last_seq);
         tokio::time::timeout(Duration::from_secs(20), applied)
             .await
             .expect("the mirror should apply the frames")
@@ -101,12 +101,12 @@ async fn catch_up_mirror(source: &NodeProcess, mirror: &NodeProcess) {
 
 #[test]
 fn reclaims_expired_events_and_mirrors_skip_them() {
-    let mut machine = SimNode::new(1);
-    let mut remote_machine = SimNode::new(2);
-    remote_machine.local_origin = Origin::first(RegionId(2));
+    let mut node = SimNode::new(1);
+    let mut remote_node = SimNode::new(2);
+    remote_node.local_origin = Origin::first(RegionId(2));
     let shared_runtime = runtime();
-    let (process, mirror_process, expected) = shared_runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+    let (process, mirror_process, expected_contents) = shared_runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
@@ -118,23 +118,27 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
         }
         let initial_bytes = process.host.stored_bytes();
         let is_done = |process: &NodeProcess| {
-            process.host.stored_bytes() < initial_bytes / 4 && is_all_dropped(process)
+            process.host.stored_bytes() < initial_bytes / 4 && are_expired_frames_dropped(process)
         };
         clean_until(&process, retain_bytes(20_000), is_done).await;
-        let expected = retained_lane_contents(&process);
+        let expected_contents = retained_lane_contents(&process);
         assert!(
-            expected.0 > Offset::ZERO && expected.1 == Offset(2 * BATCH_COUNT as u64),
+            expected_contents.0 > Offset::ZERO && expected_contents.1 == Offset(2 * BATCH_COUNT as u64),
             "{:?}",
-            (expected.0, expected.1)
+            (expected_contents.0, expected_contents.1)
         );
-        assert!(expected.2.iter().map(|frame| u64::from(frame.header.payload_len)).sum::<u64>() >= 20_000);
+        assert!(
+            expected_contents.2.iter().map(|frame| u64::from(frame.header.payload_len)).sum::<u64>()
+                >= 20_000
+        );
 
-        let cached = process.host.reader().cached_lane(local_shard(0), lane(), Offset::ZERO, 1 << 20);
-        assert!(cached.is_none(), "what went is served from memory");
+        let cached_frames =
+            process.host.reader().cached_lane(local_shard(0), test_lane(), Offset::ZERO, 1 << 20);
+        assert!(cached_frames.is_none(), "what went is served from memory");
 
-        let mirror_process = remote_machine.start().expect("the disk should work");
+        let mirror_process = remote_node.start().expect("the disk should work");
         catch_up_mirror(&process, &mirror_process).await;
-        assert!(contains_all(&mirror_process, &expected), "the copy holds the same");
+        assert!(contains_all(&mirror_process, &expected_contents), "the copy holds the same");
         // Publishing and mirroring continue normally.
         for batch_index in BATCH_COUNT..BATCH_COUNT + 5 {
             shard
@@ -143,38 +147,38 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
                 .expect("an ack");
         }
         catch_up_mirror(&process, &mirror_process).await;
-        let expected = retained_lane_contents(&process);
-        assert!(contains_all(&mirror_process, &expected), "the mirror continues");
+        let expected_contents = retained_lane_contents(&process);
+        assert!(contains_all(&mirror_process, &expected_contents), "the mirror continues");
         process.host.flush_index().await;
         mirror_process.host.flush_index().await;
-        (process, mirror_process, expected)
+        (process, mirror_process, expected_contents)
     });
     drop(shared_runtime);
-    machine.shut_down(process);
-    remote_machine.shut_down(mirror_process);
+    node.shut_down(process);
+    remote_node.shut_down(mirror_process);
 
     for is_index_lost in [false, true] {
-        for machine in [&mut machine, &mut remote_machine] {
+        for node in [&mut node, &mut remote_node] {
             if is_index_lost {
-                machine.kv = Arc::new(MemoryKeyValue::new());
+                node.kv = Arc::new(MemoryKeyValue::new());
             }
             let runtime = runtime();
             let process = runtime.block_on(async {
-                let process = machine.start().expect("the disk should work");
+                let process = node.start().expect("the disk should work");
                 assert!(process.wait_ready().await);
-                let mut watch = process.host.get(local_shard(0)).expect("open").watch_progress();
-                let fully_applied = watch.wait_for(|progress| {
+                let mut progress_rx = process.host.get(local_shard(0)).expect("open").watch_progress();
+                let fully_applied = progress_rx.wait_for(|progress| {
                     progress.leader_epoch.is_some() && progress.applied == progress.appended
                 });
                 tokio::time::timeout(Duration::from_secs(20), fully_applied)
                     .await
                     .expect("all frames should be applied")
                     .expect("a task");
-                assert!(contains_all(&process, &expected), "without its index: {is_index_lost}");
+                assert!(contains_all(&process, &expected_contents), "without its index: {is_index_lost}");
                 process
             });
             drop(runtime);
-            machine.shut_down(process);
+            node.shut_down(process);
         }
     }
 }
@@ -192,12 +196,12 @@ fn detects_retry_after_its_events_are_deleted() {
             .await
             .expect("an ack")
     }
-    let mut machine = SimNode::new(5);
-    let mut remote_machine = SimNode::new(6);
-    remote_machine.local_origin = Origin::first(RegionId(2));
+    let mut node = SimNode::new(5);
+    let mut remote_node = SimNode::new(6);
+    remote_node.local_origin = Origin::first(RegionId(2));
     let shared_runtime = runtime();
     let (process, mirror_process, original_ack) = shared_runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+        let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
@@ -213,36 +217,36 @@ fn detects_retry_after_its_events_are_deleted() {
             process.index.dropped_range(local_shard(0), original_ack.seq).expect("an index").is_some()
         };
         clean_until(&process, retain_bytes(0), is_deleted).await;
-        let mirror_process = remote_machine.start().expect("the disk should work");
+        let mirror_process = remote_node.start().expect("the disk should work");
         catch_up_mirror(&process, &mirror_process).await;
         process.host.flush_index().await;
         mirror_process.host.flush_index().await;
         (process, mirror_process, original_ack)
     });
     drop(shared_runtime);
-    machine.shut_down(process);
-    remote_machine.shut_down(mirror_process);
-    machine.kv = Arc::new(MemoryKeyValue::new());
-    remote_machine.local_origin = Origin { incarnation: Incarnation(2), ..LOCAL_ORIGIN };
-    for machine in [&mut machine, &mut remote_machine] {
+    node.shut_down(process);
+    remote_node.shut_down(mirror_process);
+    node.kv = Arc::new(MemoryKeyValue::new());
+    remote_node.local_origin = Origin { incarnation: Incarnation(2), ..LOCAL_ORIGIN };
+    for node in [&mut node, &mut remote_node] {
         let runtime = runtime();
         let process = runtime.block_on(async {
-            let process = machine.start().expect("the disk should work");
+            let process = node.start().expect("the disk should work");
             assert!(process.wait_ready().await);
             assert_eq!(publish_last_batch(&process).await, Ack { is_duplicate: true, ..original_ack });
             process
         });
         drop(runtime);
-        machine.shut_down(process);
+        node.shut_down(process);
     }
 }
 
 #[test]
 fn shorter_retention_applies_immediately_despite_future_timestamps() {
-    let mut machine = SimNode::new(4);
+    let mut node = SimNode::new(4);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+        let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
@@ -254,9 +258,9 @@ fn shorter_retention_applies_immediately_despite_future_timestamps() {
             Publish { batch, producer: None, ..build_publish(partition_in_shard(0), 0, 2, 0) };
         shard.publish(future_publish).await.expect("an ack");
         let lookup_count = Arc::new(AtomicU32::new(0));
-        let counter = lookup_count.clone();
+        let lookup_counter = lookup_count.clone();
         let shrinking_retention: RetentionLookup = Arc::new(move |_| {
-            let max_age_secs = if counter.fetch_add(1, Ordering::Relaxed) < 5 { 3_600 } else { 0 };
+            let max_age_secs = if lookup_counter.fetch_add(1, Ordering::Relaxed) < 5 { 3_600 } else { 0 };
             Some(LaneRetention {
                 max_age: Some(Duration::from_secs(max_age_secs)),
                 ..LaneRetention::default()
@@ -268,15 +272,15 @@ fn shorter_retention_applies_immediately_despite_future_timestamps() {
         process
     });
     drop(runtime);
-    machine.shut_down(process);
+    node.shut_down(process);
 }
 
 #[test]
 fn deleted_stream_leaves_no_events_on_disk() {
-    let mut machine = SimNode::new(3);
+    let mut node = SimNode::new(3);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+        let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
@@ -288,22 +292,25 @@ fn deleted_stream_leaves_no_events_on_disk() {
         }
         let deleted_retention: RetentionLookup =
             Arc::new(|_| Some(LaneRetention { is_deleted: true, ..LaneRetention::default() }));
-        let disk = machine.disk.clone();
+        let disk = node.disk.clone();
         let has_events = move |name: String| {
             disk.contents(&name).is_some_and(|bytes| bytes.windows(200).any(|part| part == [b'.'; 200]))
         };
-        let disk = machine.disk.clone();
+        let disk = node.disk.clone();
         let is_deleted =
             move |_: &NodeProcess| !disk.list().expect("list files").into_iter().any(&has_events);
         let host = process.host.clone();
         assert!(!is_deleted(&process), "the events are on the disk");
         clean_until(&process, deleted_retention, is_deleted).await;
-        assert_eq!(host.reader().lane(lane()).expect("an index").map(|lane| lane.start), Some(Offset(40)));
+        assert_eq!(
+            host.reader().lane(test_lane()).expect("an index").map(|lane| lane.start),
+            Some(Offset(40))
+        );
         let reader = host.reader();
         let frames = reader.frames(local_shard(0), Seq(1), 1 << 20).expect("readable");
         assert!(frames.iter().any(|frame| frame.header.kind == FrameKind::Checkpoint));
         process
     });
     drop(runtime);
-    machine.shut_down(process);
+    node.shut_down(process);
 }

@@ -31,7 +31,7 @@ const VOLUME_CONFIG: VolumeConfig =
 /// Counts the bytes read from the disk, and can make file opens fail.
 #[derive(Default)]
 struct ReadCounter {
-    bytes: AtomicU64,
+    bytes_read: AtomicU64,
     fail_opens: AtomicBool,
 }
 
@@ -43,7 +43,7 @@ impl DiskObserver for ReadCounter {
     }
 
     fn before_uncached_read(&self, bytes: usize) {
-        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.bytes_read.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
@@ -81,9 +81,10 @@ impl Fixture {
     fn write_random_frames(&mut self, frames: usize, partitions: u32, bytes: usize) {
         let mut remaining_frames = frames;
         while remaining_frames > 0 {
-            let count = self.rng.random_range(1..=40).min(remaining_frames);
-            remaining_frames -= count;
-            let frames: Vec<Frame> = (0..count).map(|_| self.random_frame(partitions, bytes)).collect();
+            let frames_in_round = self.rng.random_range(1..=40).min(remaining_frames);
+            remaining_frames -= frames_in_round;
+            let frames: Vec<Frame> =
+                (0..frames_in_round).map(|_| self.random_frame(partitions, bytes)).collect();
             let entries: Vec<Entry> = frames.iter().cloned().map(Entry::Frame).collect();
             let locations = self.volume.write_round(&entries).unwrap();
             let mut effects_by_shard: BTreeMap<ShardId, Vec<_>> = BTreeMap::new();
@@ -106,10 +107,10 @@ impl Fixture {
             (StreamId(self.rng.random_range(1..=2)), Partition(self.rng.random_range(0..partitions)));
         let shard = ShardId { origin, no: shard_of(stream, partition, SHARD_COUNT) };
         let (seq, chain) = self.shard_tips.get(&shard).copied().unwrap_or((Seq::ZERO, ChainHash::GENESIS));
-        let end = self.lane_end_offsets.entry(Lane { stream, partition, origin }).or_default();
-        let base_offset = *end;
+        let lane_end_offset = self.lane_end_offsets.entry(Lane { stream, partition, origin }).or_default();
+        let base_offset = *lane_end_offset;
         let events = self.rng.random_range(1..=9);
-        *end = base_offset.plus(u64::from(events));
+        *lane_end_offset = base_offset.plus(u64::from(events));
         let payload = vec![self.rng.random::<u8>(); self.rng.random_range(0..=2 * bytes)];
         let header = FrameHeader {
             kind: FrameKind::Events,
@@ -140,14 +141,15 @@ impl Fixture {
 
     /// Returns the digests, and the number of bytes read from the disk.
     fn run_digests(&self, ranges: &[LaneRange]) -> (Vec<LaneDigest>, u64) {
-        let initial_bytes_read = self.read_counter.bytes.load(Ordering::Relaxed);
-        let mut pass = DigestPass::new(self.reader(), ranges);
-        while pass.step() {}
-        let progress = pass.progress();
-        let digests: Vec<LaneDigest> = pass.finish().into_iter().map(|digest| digest.unwrap()).collect();
-        let sum = |field: fn(&LaneDigest) -> u64| digests.iter().map(field).sum::<u64>();
-        assert_eq!(progress, DigestTotals { events: sum(|d| d.events), bytes: sum(|d| d.bytes) });
-        (digests, self.read_counter.bytes.load(Ordering::Relaxed) - initial_bytes_read)
+        let initial_bytes_read = self.read_counter.bytes_read.load(Ordering::Relaxed);
+        let mut digest_pass = DigestPass::new(self.reader(), ranges);
+        while digest_pass.step() {}
+        let progress = digest_pass.progress();
+        let digests: Vec<LaneDigest> =
+            digest_pass.finish().into_iter().map(|digest| digest.unwrap()).collect();
+        let sum_field = |field: fn(&LaneDigest) -> u64| digests.iter().map(field).sum::<u64>();
+        assert_eq!(progress, DigestTotals { events: sum_field(|d| d.events), bytes: sum_field(|d| d.bytes) });
+        (digests, self.read_counter.bytes_read.load(Ordering::Relaxed) - initial_bytes_read)
     }
 
     /// Computes the reference digest over the frames whose first offset is in the range, up to the first damaged one.
@@ -237,9 +239,9 @@ fn transient_read_error_is_not_reported_as_damage() {
     fixture.write_random_frames(60, 4, 100);
     let (reader, ranges) = (fixture.reader(), fixture.full_ranges());
     fixture.read_counter.fail_opens.store(true, Ordering::Relaxed);
-    let mut pass = DigestPass::new(reader.clone(), &ranges);
-    while pass.step() {}
-    let digests = pass.finish();
+    let mut digest_pass = DigestPass::new(reader.clone(), &ranges);
+    while digest_pass.step() {}
+    let digests = digest_pass.finish();
     assert!(digests.iter().all(|digest| digest.as_ref().is_err_and(ReadError::is_transient)), "{digests:?}");
     assert_eq!(reader.quarantine().first_damaged_per_shard(), [], "nothing is to be repaired");
     fixture.read_counter.fail_opens.store(false, Ordering::Relaxed);
@@ -250,7 +252,7 @@ fn transient_read_error_is_not_reported_as_damage() {
 fn reads_disk_once_for_any_partition_count() {
     for partitions in [1, 1024] {
         let mut fixture = Fixture::new(7);
-        let mut reads = Vec::new();
+        let mut bytes_read_per_run = Vec::new();
         for frames in [2_000, 18_000] {
             fixture.write_random_frames(frames, partitions, 150);
             let (digests, bytes_read) = fixture.run_digests(&fixture.full_ranges());
@@ -260,12 +262,12 @@ fn reads_disk_once_for_any_partition_count() {
                 bytes_read < 2 * stored_bytes,
                 "{partitions} partitions: {bytes_read} bytes were read for {stored_bytes}"
             );
-            reads.push(bytes_read);
+            bytes_read_per_run.push(bytes_read);
         }
-        let ratio = reads[1] as f64 / reads[0] as f64;
+        let bytes_read_ratio = bytes_read_per_run[1] as f64 / bytes_read_per_run[0] as f64;
         assert!(
-            (9.0..11.0).contains(&ratio),
-            "{partitions} partitions: {ratio} times for ten times the frames"
+            (9.0..11.0).contains(&bytes_read_ratio),
+            "{partitions} partitions: {bytes_read_ratio} times for ten times the frames"
         );
     }
 }

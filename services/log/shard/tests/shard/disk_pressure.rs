@@ -41,12 +41,12 @@ async fn publish_and_wait(process: &NodeProcess, lane: Lane, batch_index: i32) {
 }
 
 async fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let poll = async {
+    let poll_future = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(WAIT_TIMEOUT, poll)
+    tokio::time::timeout(WAIT_TIMEOUT, poll_future)
         .await
         .unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }
@@ -72,26 +72,29 @@ fn one_year_retention() -> RetentionLookup {
     })
 }
 
-fn start_with_capacity(machine: &mut SimNode, capacity_bytes: u64) -> NodeProcess {
-    machine.reserve_bytes = RESERVE_BYTES;
-    machine.disk.set_capacity(capacity_bytes);
-    machine.start().expect("the disk should work")
+fn start_with_capacity(node: &mut SimNode, capacity_bytes: u64) -> NodeProcess {
+    node.reserve_bytes = RESERVE_BYTES;
+    node.disk.set_capacity(capacity_bytes);
+    node.start().expect("the disk should work")
 }
 
 #[test]
 fn drops_oldest_events_but_not_from_streams_without_retention() {
     const BATCH_COUNT: i32 = 300;
-    let mut machine = SimNode::new(21);
+    let mut node = SimNode::new(21);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = start_with_capacity(&mut machine, 20 * FILE);
+        let process = start_with_capacity(&mut node, 20 * FILE);
         assert!(process.wait_ready().await);
         let (host, early_dropped_events) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
-        let cleaner = tokio::spawn({
+        let cleaner_task = tokio::spawn({
             let early_dropped_events = early_dropped_events.clone();
             let on_report = move |report: meridian_shard::CleanupReport| {
-                assert!(report.early_drops.iter().all(|deleted| deleted.lane.stream == STREAM
-                    && deleted.first_received_at <= deleted.last_received_at));
+                assert!(
+                    report.early_drops.iter().all(|count_deleted_events| count_deleted_events.lane.stream
+                        == STREAM
+                        && count_deleted_events.first_received_at <= count_deleted_events.last_received_at)
+                );
                 early_dropped_events
                     .fetch_add(report.early_drops.iter().map(EarlyDrop::events).sum(), Ordering::Relaxed);
             };
@@ -110,10 +113,12 @@ fn drops_oldest_events_but_not_from_streams_without_retention() {
                 publish_and_wait(&process, archive_lane, batch_index / 10).await;
             }
         }
-        let deleted = || lanes.map(|lane| lane_bounds(&process, lane).0.0).iter().sum::<u64>();
-        wait_until("all that went is counted", || early_dropped_events.load(Ordering::Relaxed) == deleted())
-            .await;
-        cleaner.abort();
+        let count_deleted_events = || lanes.map(|lane| lane_bounds(&process, lane).0.0).iter().sum::<u64>();
+        wait_until("all that went is counted", || {
+            early_dropped_events.load(Ordering::Relaxed) == count_deleted_events()
+        })
+        .await;
+        cleaner_task.abort();
         assert_eq!(lane_bounds(&process, archive_lane), (Offset::ZERO, Offset(BATCH_COUNT as u64 / 5)));
         let [(first_start, end), (second_start, _)] = lanes.map(|lane| lane_bounds(&process, lane));
         assert_eq!(end, Offset(2 * BATCH_COUNT as u64), "all were taken");
@@ -128,18 +133,18 @@ fn drops_oldest_events_but_not_from_streams_without_retention() {
         process
     });
     drop(runtime);
-    machine.shut_down(process);
+    node.shut_down(process);
 }
 
 #[test]
 fn does_not_drop_unmirrored_events_early() {
-    let mut machine = SimNode::new(22);
+    let mut node = SimNode::new(22);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = start_with_capacity(&mut machine, 24 * FILE);
+        let process = start_with_capacity(&mut node, 24 * FILE);
         assert!(process.wait_ready().await);
         let (host, mirrored_seq) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
-        let cleaner = tokio::spawn({
+        let cleaner_task = tokio::spawn({
             let mirrored_seq = mirrored_seq.clone();
             let policy = DiskFullPolicy::DropOldest(Arc::new(move |_| {
                 Some(Seq(mirrored_seq.load(Ordering::Relaxed)))
@@ -156,43 +161,43 @@ fn does_not_drop_unmirrored_events_early() {
         wait_until("there is room again", || !process.host.is_full()).await;
         publish_and_wait(&process, lane, stored_batches).await;
         assert!(lane_bounds(&process, lane).0 > Offset::ZERO);
-        cleaner.abort();
+        cleaner_task.abort();
         process
     });
     drop(runtime);
-    machine.shut_down(process);
+    node.shut_down(process);
 }
 
-/// Covers a disk on which another application has used all free space, although releasing volume files needs space to
-/// rewrite their live frames.
+/// Another application has used all free disk space. The node must recover, even though compaction needs space to
+/// rewrite live frames before it can free any.
 #[test]
 fn completely_full_disk_recovers_after_trim() {
-    let mut machine = SimNode::new(23);
+    let mut node = SimNode::new(23);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = start_with_capacity(&mut machine, u64::MAX);
+        let process = start_with_capacity(&mut node, u64::MAX);
         assert!(process.wait_ready().await);
         let lane = lane(STREAM, partition_in_shard(0));
         for batch_index in 0..600 {
             publish_and_wait(&process, lane, batch_index).await;
         }
-        machine.disk.set_capacity(machine.disk.used_bytes());
+        node.disk.set_capacity(node.disk.used_bytes());
         // Unlike the gateway, keep publishing until the last file is full too.
         let stored_batches = AtomicU64::new(600);
-        let publishing = async {
+        let publish_future = async {
             loop {
                 publish_and_wait(&process, lane, stored_batches.load(Ordering::Relaxed) as i32).await;
                 stored_batches.fetch_add(1, Ordering::Relaxed);
             }
         };
-        let waiting = async {
+        let wait_future = async {
             wait_until("it is full", || process.host.is_full()).await;
             let batches_when_full = stored_batches.load(Ordering::Relaxed);
             let (host, retained_bytes) = (process.host.clone(), 20_000);
             let retention: RetentionLookup = Arc::new(move |_| {
                 Some(LaneRetention { retained_bytes: Some(retained_bytes), ..LaneRetention::default() })
             });
-            let cleaner = tokio::spawn(async move {
+            let cleaner_task = tokio::spawn(async move {
                 host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
             });
             wait_until("publishing resumes", || {
@@ -200,14 +205,14 @@ fn completely_full_disk_recovers_after_trim() {
             })
             .await;
             wait_until("there is room again", || !process.host.is_full()).await;
-            cleaner.abort();
+            cleaner_task.abort();
         };
         tokio::select! {
-            () = publishing => {}
-            () = waiting => {}
+            () = publish_future => {}
+            () = wait_future => {}
         }
         process
     });
     drop(runtime);
-    machine.shut_down(process);
+    node.shut_down(process);
 }

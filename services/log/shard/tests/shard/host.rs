@@ -25,10 +25,10 @@ const MIRRORED_FRAMES: u64 = 200;
 
 /// Returns the seeds to run. `MERIDIAN_SEEDS` multiplies their number, and `MERIDIAN_SEED=n` runs only seed n.
 fn seeds(base_count: u64) -> std::ops::Range<u64> {
-    let env_number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
-    match env_number("MERIDIAN_SEED") {
+    let read_env_number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
+    match read_env_number("MERIDIAN_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..base_count * env_number("MERIDIAN_SEEDS").unwrap_or(1),
+        None => 0..base_count * read_env_number("MERIDIAN_SEEDS").unwrap_or(1),
     }
 }
 
@@ -55,8 +55,8 @@ struct Simulation {
 #[derive(Debug, Default)]
 struct Coverage {
     acknowledged_batches: u64,
-    in_doubt_and_stored: u64,
-    in_doubt_and_lost: u64,
+    unacked_but_stored: u64,
+    unacked_and_lost: u64,
     duplicate_acks: u64,
     replayed_frames: u64,
     crashed_mid_workload: u64,
@@ -66,7 +66,7 @@ struct Coverage {
 fn acknowledged_batches_survive_crashes_at_same_offsets() {
     let mut coverage = Coverage::default();
     let seeds = seeds(SEED_COUNT);
-    let count = seeds.end - seeds.start;
+    let seed_count = seeds.end - seeds.start;
     for seed in seeds {
         let mut sim = Simulation::new(seed, std::mem::take(&mut coverage));
         for _ in 0..CRASHES_PER_SEED {
@@ -76,13 +76,13 @@ fn acknowledged_batches_survive_crashes_at_same_offsets() {
         coverage = sim.coverage;
     }
     println!("{coverage:?}");
-    if count >= SEED_COUNT {
+    if seed_count >= SEED_COUNT {
         let frequent_counts =
             [coverage.acknowledged_batches, coverage.duplicate_acks, coverage.replayed_frames];
-        assert!(frequent_counts.into_iter().all(|occurrences| occurrences > count), "{coverage:?}");
+        assert!(frequent_counts.into_iter().all(|occurrences| occurrences > seed_count), "{coverage:?}");
         let rare_counts =
-            [coverage.crashed_mid_workload, coverage.in_doubt_and_stored, coverage.in_doubt_and_lost];
-        assert!(rare_counts.into_iter().all(|occurrences| occurrences > count / 10), "{coverage:?}");
+            [coverage.crashed_mid_workload, coverage.unacked_but_stored, coverage.unacked_and_lost];
+        assert!(rare_counts.into_iter().all(|occurrences| occurrences > seed_count / 10), "{coverage:?}");
     }
 }
 
@@ -106,7 +106,7 @@ impl Simulation {
     fn run_process(&mut self, inject_faults: bool) {
         if inject_faults {
             let ops_until_crash = self.rng.random_range(1..60);
-            self.node.disk.crash_at(self.node.disk.ops() + ops_until_crash);
+            self.node.disk.crash_at(self.node.disk.op_count() + ops_until_crash);
         }
         let runtime = runtime();
         let process = runtime.block_on(async {
@@ -185,34 +185,35 @@ impl Simulation {
                 .host
                 .local_shard(STREAM, self.batches_by_partition[partition_index].0)
                 .expect("the local shard should be open");
-            let first_in_doubt =
+            let first_unacked_index =
                 self.batches_by_partition[partition_index].1.iter().position(|sent| sent.ack.is_none());
-            let first_in_doubt = first_in_doubt.unwrap_or(self.batches_by_partition[partition_index].1.len());
+            let first_unacked_index =
+                first_unacked_index.unwrap_or(self.batches_by_partition[partition_index].1.len());
             // Retry only a producer's last five batches, because the shard deduplicates no older ones.
-            for index in first_in_doubt.saturating_sub(5)..first_in_doubt {
+            for index in first_unacked_index.saturating_sub(5)..first_unacked_index {
                 let sent = &self.batches_by_partition[partition_index].1[index];
                 if self.batches_by_partition[partition_index].1.len() - index > 5 {
                     continue;
                 }
                 let retry_result = process.unless_disk_fails(shard.publish(sent.publish.clone())).await?;
                 let retry_result = retry_result.unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
-                let expected = sent.ack.map(|ack| Ack { is_duplicate: true, ..ack });
+                let expected_ack = sent.ack.map(|ack| Ack { is_duplicate: true, ..ack });
                 assert_eq!(
                     Some(retry_result),
-                    expected,
+                    expected_ack,
                     "seed {}: a retry is answered with its original",
                     self.seed
                 );
                 self.coverage.duplicate_acks += 1;
             }
-            for index in first_in_doubt..self.batches_by_partition[partition_index].1.len() {
+            for index in first_unacked_index..self.batches_by_partition[partition_index].1.len() {
                 let publish = self.batches_by_partition[partition_index].1[index].publish.clone();
                 let retry_result = process.unless_disk_fails(shard.publish(publish)).await?;
                 let ack = retry_result.unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
                 if ack.is_duplicate {
-                    self.coverage.in_doubt_and_stored += 1;
+                    self.coverage.unacked_but_stored += 1;
                 } else {
-                    self.coverage.in_doubt_and_lost += 1;
+                    self.coverage.unacked_and_lost += 1;
                 }
                 self.batches_by_partition[partition_index].1[index].ack =
                     Some(Ack { is_duplicate: false, ..ack });
@@ -224,8 +225,8 @@ impl Simulation {
     /// Sends frames to the mirror, sometimes including duplicates, and usually waits until they are applied.
     async fn mirror_frames(&mut self, process: &NodeProcess) -> Option<()> {
         let mirror = process.host.get_or_open(MIRROR_SHARD).expect("a copy");
-        let mut watch = mirror.watch_progress();
-        process.unless_disk_fails(watch.wait_for(|progress| progress.is_ready)).await?.expect("a task");
+        let mut progress_rx = mirror.watch_progress();
+        process.unless_disk_fails(progress_rx.wait_for(|progress| progress.is_ready)).await?.expect("a task");
         let appended_seq = mirror.progress().appended.0;
         let start_index = appended_seq.saturating_sub(self.rng.random_range(0..3)) as usize;
         let end_index = (appended_seq as usize + self.rng.random_range(1..8)).min(self.origin_frames.len());
@@ -233,10 +234,13 @@ impl Simulation {
             return Some(());
         }
         let epoch = mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch");
-        assert!(mirror.mirror(epoch, self.origin_frames[start_index..end_index].to_vec()).await, "a task");
+        assert!(
+            mirror.append_mirrored(epoch, self.origin_frames[start_index..end_index].to_vec()).await,
+            "a task"
+        );
         if self.rng.random_bool(0.7) {
-            let wait = watch.wait_for(|progress| progress.applied.0 as usize >= end_index);
-            process.unless_disk_fails(wait).await?.expect("a task");
+            let applied_future = progress_rx.wait_for(|progress| progress.applied.0 as usize >= end_index);
+            process.unless_disk_fails(applied_future).await?.expect("a task");
             self.durable_mirror_seq = self.durable_mirror_seq.max(Seq(end_index as u64));
         }
         Some(())
@@ -262,19 +266,20 @@ impl Simulation {
                     (next_offset, sent.publish.event_count),
                     "seed {seed}"
                 );
-                let bytes = stamped(
+                let stamped_batch = stamped(
                     Bytes::copy_from_slice(&sent.publish.batch),
                     header.base_offset,
                     header.log_epoch,
                 );
-                assert!(frame.payload == bytes, "seed {seed}: {lane} {next_offset}: other bytes");
+                assert!(frame.payload == stamped_batch, "seed {seed}: {lane} {next_offset}: other bytes");
                 next_offset = header.next_offset();
             }
             if let Some(index) = stored_frames.len().checked_sub(1) {
                 let middle_header = &stored_frames[index / 2].header;
-                let tail = self.unless_crashed(read_lane_from(&reader, lane, middle_header.base_offset))?;
+                let later_frames =
+                    self.unless_crashed(read_lane_from(&reader, lane, middle_header.base_offset))?;
                 assert!(
-                    tail == stored_frames[index / 2..],
+                    later_frames == stored_frames[index / 2..],
                     "seed {seed}: {lane} from {}",
                     middle_header.base_offset
                 );
@@ -283,8 +288,8 @@ impl Simulation {
             if digest.damaged.is_some() && self.node.disk.crashed() {
                 return None;
             }
-            let expected = digest_of(&stored_frames);
-            assert_eq!((digest.blake3, digest.damaged), (expected, None), "seed {seed}: {lane}");
+            let expected_ack = digest_of(&stored_frames);
+            assert_eq!((digest.blake3, digest.damaged), (expected_ack, None), "seed {seed}: {lane}");
             assert_eq!(
                 (digest.events, digest.frames),
                 (next_offset.0, stored_frames.len() as u64),
@@ -361,9 +366,9 @@ fn read_log(reader: &Reader, shard: ShardId) -> Result<Vec<Frame>, ReadError> {
 /// Computes the digest of a whole lane from the disk.
 fn digest_of_lane(reader: &Reader, lane: Lane) -> Result<LaneDigest, ReadError> {
     let range = LaneRange { lane, start: Offset::ZERO, end: Offset(u64::MAX), batches_only: false };
-    let mut pass = DigestPass::new(reader.clone(), &[range]);
-    while pass.step() {}
-    pass.finish().remove(0)
+    let mut digest_pass = DigestPass::new(reader.clone(), &[range]);
+    while digest_pass.step() {}
+    digest_pass.finish().remove(0)
 }
 
 fn digest_of(frames: &[Frame]) -> [u8; 32] {

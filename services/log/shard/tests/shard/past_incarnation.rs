@@ -31,8 +31,8 @@ fn read_log(process: &NodeProcess, shard: ShardId) -> Vec<Frame> {
     log
 }
 
-/// Publishes six batches in incarnation 1 and kills the node, so that only five are durably marked as applied. Returns
-/// the full log, as another region may have mirrored it.
+/// Publishes six batches in the region's first incarnation and kills the node, which leaves only five durably recorded
+/// as applied. Returns the full log, as another region may have mirrored it.
 fn run_first_incarnation(node: &mut SimNode) -> Vec<Frame> {
     let runtime = runtime();
     let (process, full_log) = runtime.block_on(async {
@@ -62,8 +62,8 @@ fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
             let process = node.start().expect("the disk should work");
             let past_shard =
                 process.host.get(local_shard(0)).expect("the past incarnation's shard should be open");
-            let mut watch = past_shard.watch_progress();
-            watch.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
+            let mut progress_rx = past_shard.watch_progress();
+            progress_rx.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
             let progress = past_shard.progress();
             assert_eq!((progress.appended, progress.applied), (Seq(6), Seq(6)), "life {boot}");
             assert!(read_log(&process, local_shard(0)) == full_log[..6], "life {boot}: the same bytes");
@@ -71,10 +71,10 @@ fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
                 // Refetch from a region that has one more frame.
                 assert!(
                     past_shard
-                        .mirror(progress.leader_epoch.expect("it leads"), full_log[5..7].to_vec())
+                        .append_mirrored(progress.leader_epoch.expect("it leads"), full_log[5..7].to_vec())
                         .await
                 );
-                watch.wait_for(|progress| progress.applied == Seq(7)).await.expect("a task");
+                progress_rx.wait_for(|progress| progress.applied == Seq(7)).await.expect("a task");
                 assert!(read_log(&process, local_shard(0)) == full_log);
                 process.host.flush_index().await;
             }
@@ -92,20 +92,20 @@ fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
     });
 }
 
-/// The applied mark reaches the volume even if no further frame is written.
+/// The last applied seq is written to the volume even if no further frame is written.
 #[test]
-fn persists_applied_mark_when_idle() {
+fn persists_applied_position_when_idle() {
     let mut node = SimNode::new(24);
-    node.mark_delay = Duration::from_millis(1);
+    node.applied_mark_delay = Duration::from_millis(1);
     node.writer_idle_delay = Duration::from_secs(3600);
     let runtime = runtime();
     let process = runtime.block_on(async {
         let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         publish_batches(&process, 0, 1).await;
-        let mut watch =
+        let mut progress_rx =
             process.host.get(local_shard(0)).expect("the local shard should be open").watch_progress();
-        watch.wait_for(|progress| progress.persisted_applied == Seq(2)).await.expect("a task");
+        progress_rx.wait_for(|progress| progress.persisted_applied == Seq(2)).await.expect("a task");
         process
     });
     drop(runtime);
@@ -115,12 +115,12 @@ fn persists_applied_mark_when_idle() {
     let runtime = self::runtime();
     runtime.block_on(async {
         let process = node.start().expect("the disk should work");
-        let mut watch = process
+        let mut progress_rx = process
             .host
             .get(local_shard(0))
             .expect("the past incarnation's shard should be open")
             .watch_progress();
-        let applied = watch.wait_for(|progress| progress.applied == Seq(2)).await;
+        let applied = progress_rx.wait_for(|progress| progress.applied == Seq(2)).await;
         applied.expect("the epoch start and one batch should be applied");
     });
 }

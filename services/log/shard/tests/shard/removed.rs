@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::{STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime};
-use meridian_shard::{Election, Placement, ReplicaSet, SoleReplica};
+use meridian_shard::{Election, Placement, ReplicaSet, SingleNodePlacement};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, SetVersion, ShardId};
 
 /// Elects this node in a set of two whose other member never responds, so that nothing commits.
-struct NoQuorumPlacement(SoleReplica);
+struct NoQuorumPlacement(SingleNodePlacement);
 
 impl Placement for NoQuorumPlacement {
     fn start_election(&self, shard: ShardId, promised_epoch: LeaderEpoch, end: LogEnd) -> Option<Election> {
@@ -40,18 +40,18 @@ fn removed_replica_truncates_unapplied_frames_and_restarts_cleanly() {
     let process = second_runtime.block_on(async {
         let process = node.start().expect("the disk should work");
         let shard = process.host.get(local_shard(0)).expect("the local shard should be open");
-        let mut watch = shard.watch_progress();
+        let mut progress_rx = shard.watch_progress();
         let leader_progress =
-            watch.wait_for(|shard| shard.leader_epoch.is_some() && shard.appended == Seq(4)).await;
+            progress_rx.wait_for(|shard| shard.leader_epoch.is_some() && shard.appended == Seq(4)).await;
         let promised_epoch = leader_progress.expect("a task").promised_epoch;
-        let frame_location = || process.index.location(local_shard(0), Seq(3)).expect("an index");
-        let old_location = frame_location();
+        let locate_frame_3 = || process.index.location(local_shard(0), Seq(3)).expect("an index");
+        let old_location = locate_frame_3();
         assert!(shard.notify_removed(promised_epoch.next()).await);
-        let after_removal =
-            watch.wait_for(|shard| shard.leader_epoch.is_none() && shard.appended == Seq(3)).await;
-        assert_eq!(after_removal.expect("a task").applied, Seq(3));
+        let progress_after_removal =
+            progress_rx.wait_for(|shard| shard.leader_epoch.is_none() && shard.appended == Seq(3)).await;
+        assert_eq!(progress_after_removal.expect("a task").applied, Seq(3));
         let wait_for_rewrite = async {
-            while frame_location() == old_location {
+            while locate_frame_3() == old_location {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };

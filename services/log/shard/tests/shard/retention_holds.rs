@@ -22,19 +22,19 @@ async fn clean_until(process: &NodeProcess, retention: LaneRetention, expected_s
         process.host.clone(),
     );
     let retention: RetentionLookup = Arc::new(move |_| Some(retention.clone()));
-    let passes = Arc::new(AtomicU64::new(0));
-    let pass_counter = passes.clone();
+    let pass_count = Arc::new(AtomicU64::new(0));
+    let pass_counter = pass_count.clone();
     let on_report = move |_| _ = pass_counter.fetch_add(1, Ordering::Relaxed);
-    let cleaner = tokio::spawn(async move {
+    let cleaner_task = tokio::spawn(async move {
         host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, on_report).await
     });
     let mut reached_at_pass = None;
     for _ in 0..2_000 {
-        let start = process.host.reader().lane(lane).expect("an index").expect("a lane").start;
-        assert!(start <= expected_start, "{start} is gone, and {expected_start} was to stay");
-        let passes = passes.load(Ordering::Relaxed);
-        if start == expected_start && passes >= *reached_at_pass.get_or_insert(passes) + 10 {
-            cleaner.abort();
+        let start_offset = process.host.reader().lane(lane).expect("an index").expect("a lane").start;
+        assert!(start_offset <= expected_start, "{start_offset} is gone, and {expected_start} was to stay");
+        let pass_count = pass_count.load(Ordering::Relaxed);
+        if start_offset == expected_start && pass_count >= *reached_at_pass.get_or_insert(pass_count) + 10 {
+            cleaner_task.abort();
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -60,26 +60,26 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
         }
         // Other regions have mirrored the first ten batches.
         let mirrored_seq = Arc::new(AtomicU64::new(11));
-        let shared_mark = mirrored_seq.clone();
+        let shared_mirrored_seq = mirrored_seq.clone();
         let reader = process.host.reader();
         reader
             .retention_holds()
-            .set_policy(Arc::new(move |_| Some(Seq(shared_mark.load(Ordering::Relaxed)))), 1 << 20);
-        let expire_all = LaneRetention { max_age: Some(Duration::ZERO), ..LaneRetention::default() };
-        clean_until(&process, expire_all.clone(), Offset(20)).await;
+            .set_policy(Arc::new(move |_| Some(Seq(shared_mirrored_seq.load(Ordering::Relaxed)))), 1 << 20);
+        let zero_retention = LaneRetention { max_age: Some(Duration::ZERO), ..LaneRetention::default() };
+        clean_until(&process, zero_retention.clone(), Offset(20)).await;
         assert!(reader.retention_holds().held_bytes() > 90 * 200);
         mirrored_seq.store(31, Ordering::Relaxed);
-        clean_until(&process, expire_all.clone(), Offset(60)).await;
+        clean_until(&process, zero_retention.clone(), Offset(60)).await;
         let mut trim_cursor = Cursor::start(STREAM);
         trim_cursor.set(LOCAL_ORIGIN, partition_in_shard(0), Offset(100));
         clean_until(
             &process,
-            LaneRetention { trimmed_to: Some(trim_cursor), ..expire_all.clone() },
+            LaneRetention { trimmed_to: Some(trim_cursor), ..zero_retention.clone() },
             Offset(100),
         )
         .await;
         mirrored_seq.store(u64::MAX, Ordering::Relaxed);
-        clean_until(&process, expire_all, Offset(200)).await;
+        clean_until(&process, zero_retention, Offset(200)).await;
         process
     });
     drop(runtime);

@@ -52,9 +52,11 @@ impl DataDir {
     }
 
     fn is_at_original_path(&self) -> bool {
-        let file_id = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+        let file_id_of = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
         match (fs::metadata(&self.dir), self.handle.metadata()) {
-            (Ok(path_metadata), Ok(handle_metadata)) => file_id(path_metadata) == file_id(handle_metadata),
+            (Ok(path_metadata), Ok(handle_metadata)) => {
+                file_id_of(path_metadata) == file_id_of(handle_metadata)
+            }
             _ => false,
         }
     }

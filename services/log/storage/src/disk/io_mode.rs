@@ -15,19 +15,19 @@ pub(super) enum IoMode {
 }
 
 /// Largest round (one write and fsync) that counts as small, meaning that the fsync dominates its time.
-const MAX_SMALL_ROUND_BYTES: usize = 64 * 1024;
+const MAX_SMALL_WRITE_BYTES: usize = 64 * 1024;
 /// The fixed cost of an fsync, expressed as the number of bytes that take as long to write.
 const SYNC_COST_BYTES: f64 = 64.0 * 1024.0;
 /// Number of recent writes timed for each I/O mode. The modes alternate until both have this many samples.
 const SAMPLE_COUNT: usize = 8;
 /// Minimum number of writes between trials of the slower I/O mode. The interval grows with how much slower that mode
 /// is.
-const PROBE_INTERVAL_ROUNDS: f64 = 64.0;
+const PROBE_INTERVAL_WRITES: f64 = 64.0;
 /// The selector switches if the other mode's cost is below this fraction of the current one's.
 const SWITCH_COST_RATIO: f64 = 0.9;
-/// Number of consecutive writes for which an I/O mode must be preferred before it is logged, because the choice flaps
-/// if both modes are similar.
-const MIN_STABLE_ROUNDS: u32 = 512;
+/// A change of I/O mode is logged only after the new mode has been preferred for this many consecutive writes, because
+/// the choice flaps if both modes are similar.
+const MIN_STABLE_WRITES: u32 = 512;
 
 /// Selects the faster I/O mode, separately for small and large writes.
 #[derive(Clone, Debug, Default)]
@@ -38,8 +38,8 @@ pub(super) struct IoModeSelector {
 
 /// Reports that a new mode has been consistently faster.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct ModeChange {
-    pub is_large: bool,
+pub(super) struct IoModeChange {
+    pub is_for_large_writes: bool,
     pub mode: IoMode,
     /// Throughput of the new mode in MB/s, for writes of the same size as the last one.
     pub rate: f64,
@@ -52,9 +52,9 @@ struct ModeComparison {
     direct_costs: CostSamples,
     buffered_costs: CostSamples,
     /// Number of writes since the non-preferred I/O mode was last tried.
-    rounds_since_probe: u32,
+    writes_since_probe: u32,
     /// Number of writes since the preferred I/O mode changed.
-    stable_rounds: u32,
+    writes_since_switch: u32,
     reported_mode: Option<IoMode>,
 }
 
@@ -64,8 +64,8 @@ impl Default for ModeComparison {
             preferred_mode: IoMode::Direct,
             direct_costs: CostSamples::default(),
             buffered_costs: CostSamples::default(),
-            rounds_since_probe: 0,
-            stable_rounds: 0,
+            writes_since_probe: 0,
+            writes_since_switch: 0,
             reported_mode: None,
         }
     }
@@ -75,7 +75,7 @@ impl Default for ModeComparison {
 #[derive(Clone, Debug, Default)]
 struct CostSamples {
     samples: [f64; SAMPLE_COUNT],
-    count: usize,
+    sample_count: usize,
 }
 
 impl IoModeSelector {
@@ -85,7 +85,7 @@ impl IoModeSelector {
     }
 
     /// Records how long a write and its fsync took. Returns a change of I/O mode to log, if any.
-    pub fn record_write(&mut self, mode: IoMode, bytes: usize, elapsed: Duration) -> Option<ModeChange> {
+    pub fn record_write(&mut self, mode: IoMode, bytes: usize, elapsed: Duration) -> Option<IoModeChange> {
         let weighted_bytes = bytes as f64 + SYNC_COST_BYTES;
         let comparison = self.comparison_for(bytes);
         comparison.cost_mut(mode).add(elapsed.as_secs_f64() / weighted_bytes);
@@ -98,8 +98,8 @@ impl IoModeSelector {
                 / 1e6
         };
         let mode = comparison.preferred_mode;
-        Some(ModeChange {
-            is_large: bytes > MAX_SMALL_ROUND_BYTES,
+        Some(IoModeChange {
+            is_for_large_writes: bytes > MAX_SMALL_WRITE_BYTES,
             mode,
             rate: mb_per_sec(mode),
             other_rate: mb_per_sec(mode.other()),
@@ -107,7 +107,7 @@ impl IoModeSelector {
     }
 
     fn comparison_for(&mut self, bytes: usize) -> &mut ModeComparison {
-        if bytes > MAX_SMALL_ROUND_BYTES { &mut self.large_writes } else { &mut self.small_writes }
+        if bytes > MAX_SMALL_WRITE_BYTES { &mut self.large_writes } else { &mut self.small_writes }
     }
 }
 
@@ -130,18 +130,18 @@ impl IoMode {
 
 impl ModeComparison {
     fn choose(&mut self) -> IoMode {
-        self.rounds_since_probe += 1;
+        self.writes_since_probe += 1;
         let (preferred_cost, other_cost) =
             (self.cost(self.preferred_mode), self.cost(self.preferred_mode.other()));
         let probe_interval = if other_cost.has_enough_samples() && preferred_cost.has_enough_samples() {
-            PROBE_INTERVAL_ROUNDS * (other_cost.trimmed_mean() / preferred_cost.trimmed_mean()).max(1.0)
+            PROBE_INTERVAL_WRITES * (other_cost.trimmed_mean() / preferred_cost.trimmed_mean()).max(1.0)
         } else {
             2.0
         };
-        if f64::from(self.rounds_since_probe) < probe_interval {
+        if f64::from(self.writes_since_probe) < probe_interval {
             return self.preferred_mode;
         }
-        self.rounds_since_probe = 0;
+        self.writes_since_probe = 0;
         self.preferred_mode.other()
     }
 
@@ -154,11 +154,11 @@ impl ModeComparison {
         }
         if other_cost.trimmed_mean() < preferred_cost.trimmed_mean() * SWITCH_COST_RATIO {
             self.preferred_mode = self.preferred_mode.other();
-            (self.rounds_since_probe, self.stable_rounds) = (0, 0);
+            (self.writes_since_probe, self.writes_since_switch) = (0, 0);
             return false;
         }
-        self.stable_rounds = self.stable_rounds.saturating_add(1);
-        self.stable_rounds >= MIN_STABLE_ROUNDS
+        self.writes_since_switch = self.writes_since_switch.saturating_add(1);
+        self.writes_since_switch >= MIN_STABLE_WRITES
             && self.reported_mode.replace(self.preferred_mode) != Some(self.preferred_mode)
     }
 
@@ -179,12 +179,12 @@ impl ModeComparison {
 
 impl CostSamples {
     fn add(&mut self, secs_per_byte: f64) {
-        self.samples[self.count % SAMPLE_COUNT] = secs_per_byte;
-        self.count += 1;
+        self.samples[self.sample_count % SAMPLE_COUNT] = secs_per_byte;
+        self.sample_count += 1;
     }
 
     fn has_enough_samples(&self) -> bool {
-        self.count >= SAMPLE_COUNT
+        self.sample_count >= SAMPLE_COUNT
     }
 
     /// Returns the mean without the slowest sample, which is probably due to unrelated disk activity.
@@ -217,8 +217,8 @@ mod tests {
                 let mode = selector.choose(bytes);
                 let elapsed = self.write_time(mode, bytes);
                 // Simulate an occasional stall from unrelated disk activity.
-                let stall = if round % 50 == 7 { Duration::from_millis(80) } else { Duration::ZERO };
-                selector.record_write(mode, bytes, elapsed + stall);
+                let stall_time = if round % 50 == 7 { Duration::from_millis(80) } else { Duration::ZERO };
+                selector.record_write(mode, bytes, elapsed + stall_time);
                 total_time += elapsed;
                 direct_writes += u32::from(mode == IoMode::Direct);
             }
@@ -232,17 +232,17 @@ mod tests {
             [(400.0, 1180.0), (1180.0, 400.0), (900.0, 1100.0), (3000.0, 100.0)]
         {
             let disk = ModelDisk { direct_mb_per_sec, buffered_mb_per_sec };
-            for bytes in [4096, MAX_SMALL_ROUND_BYTES, MAX_SMALL_ROUND_BYTES + 1, 4 << 20] {
+            for bytes in [4096, MAX_SMALL_WRITE_BYTES, MAX_SMALL_WRITE_BYTES + 1, 4 << 20] {
                 let mut selector = IoModeSelector::default();
                 disk.write(&mut selector, bytes, 100);
                 let (total_time, _) = disk.write(&mut selector, bytes, 2_000);
                 let optimal_time =
                     disk.write_time(IoMode::Direct, bytes).min(disk.write_time(IoMode::Buffered, bytes))
                         * 2_000;
-                let ratio = total_time.as_secs_f64() / optimal_time.as_secs_f64();
+                let ratio_to_optimal = total_time.as_secs_f64() / optimal_time.as_secs_f64();
                 assert!(
-                    ratio < 1.05,
-                    "{direct_mb_per_sec} and {buffered_mb_per_sec} MB/s, {bytes} bytes: {ratio} of the best"
+                    ratio_to_optimal < 1.05,
+                    "{direct_mb_per_sec} and {buffered_mb_per_sec} MB/s, {bytes} bytes: {ratio_to_optimal} of the best"
                 );
             }
         }
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn tracks_round_sizes_separately_and_reports_each_choice_once() {
+    fn tracks_write_sizes_separately_and_reports_each_choice_once() {
         let mut selector = IoModeSelector::default();
         let disk = ModelDisk { direct_mb_per_sec: 400.0, buffered_mb_per_sec: 1180.0 };
         let mut changes = Vec::new();
@@ -280,10 +280,10 @@ mod tests {
         }
         assert_eq!(changes.len(), 2, "{changes:?}");
         assert!(
-            changes[0].is_large
+            changes[0].is_for_large_writes
                 && changes[0].mode == IoMode::Buffered
                 && changes[0].rate > 2.0 * changes[0].other_rate
         );
-        assert!(!changes[1].is_large && changes[1].mode == IoMode::Direct);
+        assert!(!changes[1].is_for_large_writes && changes[1].mode == IoMode::Direct);
     }
 }

@@ -53,7 +53,7 @@ pub trait Disk: Send + Sync + 'static {
     ///
     /// # Errors
     /// Same as [`Disk::open`].
-    fn open_for_rounds(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+    fn open_for_synced_writes(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.open_uncached(name)
     }
 
@@ -127,7 +127,7 @@ pub trait DiskFile: Send + Sync {
     /// # Errors
     /// Same as [`DiskFile::write_at`].
     fn zero(&self, byte_offset: u64, len: u64) -> io::Result<()> {
-        write_zeros(byte_offset, len, |zeros, byte_offset| self.write_at(zeros, byte_offset))
+        write_zeros(byte_offset, len, |zero_buffer, byte_offset| self.write_at(zero_buffer, byte_offset))
     }
 
     /// Makes the written data durable (fdatasync).
@@ -152,11 +152,11 @@ pub trait DiskFile: Send + Sync {
 }
 
 fn write_zeros(byte_offset: u64, len: u64, write: impl Fn(&[u8], u64) -> io::Result<()>) -> io::Result<()> {
-    let zeros = AlignedBuf::zeroed(len.min(ZERO_CHUNK_BYTES) as usize);
+    let zero_buffer = AlignedBuf::zeroed(len.min(ZERO_CHUNK_BYTES) as usize);
     let mut bytes_written = 0;
     while bytes_written < len {
         let chunk_len = (len - bytes_written).min(ZERO_CHUNK_BYTES);
-        write(&zeros.bytes()[..chunk_len as usize], byte_offset + bytes_written)?;
+        write(&zero_buffer.bytes()[..chunk_len as usize], byte_offset + bytes_written)?;
         bytes_written += chunk_len;
     }
     Ok(())

@@ -61,8 +61,8 @@ impl Disk for ObservedDisk {
         self.open_observed(|| self.disk.open_uncached(name))
     }
 
-    fn open_for_rounds(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.open_observed(|| self.disk.open_for_rounds(name))
+    fn open_for_synced_writes(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        self.open_observed(|| self.disk.open_for_synced_writes(name))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {

@@ -15,7 +15,7 @@ use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
 use super::data_dir::DataDir;
-use super::io_mode::{IoMode, IoModeSelector, ModeChange};
+use super::io_mode::{IoMode, IoModeChange, IoModeSelector};
 use super::{Disk, DiskFile, write_zeros};
 use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
 
@@ -82,14 +82,14 @@ impl RealDisk {
         } else {
             None
         };
-        let round_timer =
-            mode_selector.map(|mode_selector| RoundTimer { mode_selector, unsynced_write: Mutex::default() });
+        let write_timer =
+            mode_selector.map(|mode_selector| WriteTimer { mode_selector, unsynced_write: Mutex::default() });
         Ok(Arc::new(RealFile {
             data_dir: Arc::clone(&self.data_dir),
             path,
             file,
             direct_writer,
-            round_timer,
+            write_timer,
         }))
     }
 
@@ -113,7 +113,7 @@ impl Disk for RealDisk {
             path,
             file,
             direct_writer: None,
-            round_timer: None,
+            write_timer: None,
         }))
     }
 
@@ -121,7 +121,7 @@ impl Disk for RealDisk {
         self.open_direct(name, None)
     }
 
-    fn open_for_rounds(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+    fn open_for_synced_writes(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.open_direct(name, Some(Arc::clone(&self.mode_selector)))
     }
 
@@ -133,7 +133,7 @@ impl Disk for RealDisk {
             path,
             file,
             direct_writer: None,
-            round_timer: None,
+            write_timer: None,
         }))
     }
 
@@ -160,23 +160,23 @@ impl Disk for RealDisk {
 
 /// Returns the sorted names of the directory's files, without the lock file.
 pub(super) fn list_files(data_dir: &DataDir) -> io::Result<Vec<String>> {
-    let mut names = Vec::new();
+    let mut file_names = Vec::new();
     for entry in fs::read_dir(data_dir.dir()).map_err(|error| data_dir.annotate_error(error))? {
         // A name that is not UTF-8 cannot be one of our files.
         if let Ok(name) = entry?.file_name().into_string()
             && name != LOCK_FILE
         {
-            names.push(name);
+            file_names.push(name);
         }
     }
-    names.sort();
-    Ok(names)
+    file_names.sort();
+    Ok(file_names)
 }
 
 /// Returns the free space on the directory's file system.
 pub(super) fn available_bytes(data_dir: &DataDir) -> io::Result<u64> {
-    let stat = statvfs(data_dir.dir()).map_err(|error| data_dir.annotate_error(error.into()))?;
-    Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
+    let fs_stats = statvfs(data_dir.dir()).map_err(|error| data_dir.annotate_error(error.into()))?;
+    Ok(fs_stats.blocks_available().saturating_mul(fs_stats.fragment_size()))
 }
 
 struct RealFile {
@@ -184,23 +184,23 @@ struct RealFile {
     path: PathBuf,
     file: File,
     direct_writer: Option<DirectWriter>,
-    /// Times each write and fsync. `None` unless the file was opened with `open_for_rounds`.
-    round_timer: Option<RoundTimer>,
+    /// Times each write and fsync. `None` unless the file was opened with `open_for_synced_writes`.
+    write_timer: Option<WriteTimer>,
 }
 
 /// Times each round (one write and fsync), and feeds the result to the I/O mode selector.
-struct RoundTimer {
+struct WriteTimer {
     mode_selector: Arc<Mutex<IoModeSelector>>,
     /// The mode, size and start time of the write that is not yet synced.
     unsynced_write: Mutex<Option<(IoMode, usize, Instant)>>,
 }
 
-impl RoundTimer {
+impl WriteTimer {
     fn record_sync(&self) {
         let Some((mode, bytes, started)) = self.unsynced_write.lock().take() else { return };
-        let change = self.mode_selector.lock().record_write(mode, bytes, started.elapsed());
-        if let Some(ModeChange { is_large, mode, rate, other_rate }) = change {
-            let (rounds, way) = (if is_large { "large" } else { "small" }, mode.name());
+        let mode_change = self.mode_selector.lock().record_write(mode, bytes, started.elapsed());
+        if let Some(IoModeChange { is_for_large_writes, mode, rate, other_rate }) = mode_change {
+            let (rounds, way) = (if is_for_large_writes { "large" } else { "small" }, mode.name());
             let (rate, other_rate) = (rate.round(), other_rate.round());
             tracing::info!(
                 rounds,
@@ -280,7 +280,7 @@ fn read_direct(data_dir: &DataDir, path: &Path, buf: &mut [u8], byte_offset: u64
 
 /// Returns whether direct I/O is safe, which is true of local file systems. Elsewhere a direct write may complete after
 /// its process has died, and overwrite the next process's data.
-fn is_direct_io_safe(kind: FsType) -> bool {
+fn is_direct_io_safe(fs_type: FsType) -> bool {
     const ZFS: FsType = FsType(0x2fc1_2fc1);
     [
         // Also matches ext2 and ext3.
@@ -294,7 +294,7 @@ fn is_direct_io_safe(kind: FsType) -> bool {
         // FUSE is safe because the kernel waits for the daemon to finish a write, even if the writing process dies.
         statfs::FUSE_SUPER_MAGIC,
     ]
-    .contains(&kind)
+    .contains(&fs_type)
 }
 
 /// Returns whether the buffer address, length and offset are aligned for direct I/O.
@@ -346,15 +346,19 @@ impl DiskFile for RealFile {
     }
 
     fn write_at(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()> {
-        let direct = self.direct_writer.as_ref().filter(|direct| direct.can_write(bytes, byte_offset));
-        let mut mode = IoMode::Direct;
-        if let (Some(timer), Some(_)) = (&self.round_timer, direct) {
-            mode = timer.mode_selector.lock().choose(bytes.len());
-            *timer.unsynced_write.lock() = Some((mode, bytes.len(), Instant::now()));
+        let usable_direct_writer = self
+            .direct_writer
+            .as_ref()
+            .filter(|usable_direct_writer| usable_direct_writer.can_write(bytes, byte_offset));
+        let mut io_mode = IoMode::Direct;
+        if let (Some(timer), Some(_)) = (&self.write_timer, usable_direct_writer) {
+            io_mode = timer.mode_selector.lock().choose(bytes.len());
+            *timer.unsynced_write.lock() = Some((io_mode, bytes.len(), Instant::now()));
         }
-        let direct =
-            direct.filter(|_| mode == IoMode::Direct).and_then(|direct| direct.write(bytes, byte_offset));
-        direct.unwrap_or_else(|| self.file.write_all_at(bytes, byte_offset))
+        let usable_direct_writer = usable_direct_writer
+            .filter(|_| io_mode == IoMode::Direct)
+            .and_then(|usable_direct_writer| usable_direct_writer.write(bytes, byte_offset));
+        usable_direct_writer.unwrap_or_else(|| self.file.write_all_at(bytes, byte_offset))
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
@@ -376,7 +380,7 @@ impl DiskFile for RealFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.file.sync_data()?;
-        if let Some(timer) = &self.round_timer {
+        if let Some(timer) = &self.write_timer {
             timer.record_sync();
         }
         Ok(())

@@ -37,10 +37,10 @@ pub enum PowerLoss {
 /// A simulated disk. Clones share the same state.
 #[derive(Clone)]
 pub struct SimDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<SimDiskState>>,
 }
 
-struct State {
+struct SimDiskState {
     rng: Rng,
     /// Incremented at each restart, which invalidates the file handles of the previous process.
     generation: u64,
@@ -72,14 +72,15 @@ struct FileContent {
     durable_bytes: Vec<u8>,
     /// Writes since the last sync, in order.
     unsynced_writes: Vec<(usize, Vec<u8>)>,
-    /// Sectors that a failed fsync did not write. They are clean in the cache, but not on the disk.
+    /// Sectors that a failed fsync did not write. The page cache marks them as clean, although their data never reached
+    /// the disk.
     lost_sectors: BTreeSet<usize>,
 }
 
 impl SimDisk {
     /// Creates an empty disk whose random behaviour derives from `seed`.
     pub fn new(seed: u64) -> Self {
-        let state = State {
+        let state = SimDiskState {
             rng: Rng::seed_from_u64(seed),
             generation: 0,
             file_ids_by_name: BTreeMap::new(),
@@ -130,7 +131,7 @@ impl SimDisk {
     }
 
     /// Returns the number of mutating operations so far.
-    pub fn ops(&self) -> u64 {
+    pub fn op_count(&self) -> u64 {
         self.state.lock().op_count
     }
 
@@ -140,7 +141,7 @@ impl SimDisk {
         self.state.lock().crash_at_op = Some(op);
     }
 
-    /// Whether the point given to [`SimDisk::crash_at`] was reached.
+    /// Whether the simulated crash scheduled with [`SimDisk::crash_at`] has happened.
     pub fn crashed(&self) -> bool {
         self.state.lock().crashed
     }
@@ -192,8 +193,8 @@ impl SimDisk {
         let mut state = self.state.lock();
         if let Some(content) = state.content_mut(name) {
             for bytes in [&mut content.cached_bytes, &mut content.durable_bytes] {
-                let end = bytes.len().min((byte_offset + len) as usize);
-                bytes[(byte_offset as usize).min(end)..end].fill(0);
+                let end_position = bytes.len().min((byte_offset + len) as usize);
+                bytes[(byte_offset as usize).min(end_position)..end_position].fill(0);
             }
         }
     }
@@ -210,7 +211,7 @@ impl SimDisk {
         self.state.lock().content_mut(name).map(|content| content.cached_bytes.clone())
     }
 
-    fn new_handle(&self, state: &State, file_id: u64) -> Arc<dyn DiskFile> {
+    fn new_handle(&self, state: &SimDiskState, file_id: u64) -> Arc<dyn DiskFile> {
         Arc::new(SimFile { state: Arc::clone(&self.state), generation: state.generation, file_id })
     }
 }
@@ -225,7 +226,7 @@ impl fmt::Debug for SimDisk {
     }
 }
 
-impl State {
+impl SimDiskState {
     fn restart(&mut self) {
         self.generation += 1;
         self.crash_at_op = None;
@@ -259,7 +260,8 @@ impl State {
         Ok(self.crashed)
     }
 
-    /// Counts an all-or-nothing operation. If the crash hits it, it takes effect with probability one half.
+    /// Counts an atomic disk operation. If the simulated crash happens during the operation, the operation takes effect
+    /// with probability one half.
     fn begin_atomic_op(&mut self) -> io::Result<()> {
         if self.begin_op()? && self.rng.random_bool(0.5) { self.check_alive() } else { Ok(()) }
     }
@@ -332,11 +334,11 @@ impl FileContent {
 fn split_into_sectors(byte_offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let mut consumed_bytes = 0;
     std::iter::from_fn(move || {
-        let position = byte_offset + consumed_bytes;
-        let len = (SECTOR_BYTES - position % SECTOR_BYTES).min(bytes.len() - consumed_bytes);
-        let part = &bytes[consumed_bytes..consumed_bytes + len];
-        consumed_bytes += len;
-        (len > 0).then_some((position, part))
+        let part_offset = byte_offset + consumed_bytes;
+        let part_len = (SECTOR_BYTES - part_offset % SECTOR_BYTES).min(bytes.len() - consumed_bytes);
+        let part = &bytes[consumed_bytes..consumed_bytes + part_len];
+        consumed_bytes += part_len;
+        (part_len > 0).then_some((part_offset, part))
     })
 }
 
@@ -403,7 +405,7 @@ impl Disk for SimDisk {
 }
 
 struct SimFile {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<SimDiskState>>,
     generation: u64,
     file_id: u64,
 }
@@ -411,12 +413,14 @@ struct SimFile {
 impl SimFile {
     fn with_content<T>(
         &self,
-        action: impl FnOnce(&mut State, &mut FileContent) -> io::Result<T>,
+        action: impl FnOnce(&mut SimDiskState, &mut FileContent) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.state.lock();
         state.check_alive()?;
         if state.generation != self.generation {
-            return Err(io::Error::other("cannot use the file handle: the simulated process that opened it has exited"));
+            return Err(io::Error::other(
+                "cannot use the file handle: the simulated process that opened it has exited",
+            ));
         }
         // Remove the content during the call, so that it and the rest of the state can both be borrowed mutably. An
         // unlinked file lives on while it is open, as on Unix.
@@ -427,7 +431,7 @@ impl SimFile {
     }
 }
 
-fn read(source: &[u8], buf: &mut [u8], byte_offset: usize) -> io::Result<()> {
+fn read_range(source: &[u8], buf: &mut [u8], byte_offset: usize) -> io::Result<()> {
     let bytes = source.get(byte_offset..byte_offset + buf.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
     buf.copy_from_slice(bytes);
     Ok(())
@@ -447,12 +451,12 @@ fn should_fail(countdown: &mut Option<u64>) -> bool {
 
 impl DiskFile for SimFile {
     fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
-        self.with_content(|_, content| read(&content.cached_bytes, buf, byte_offset as usize))
+        self.with_content(|_, content| read_range(&content.cached_bytes, buf, byte_offset as usize))
     }
 
     fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
         self.with_content(|_, content| {
-            read(&content.cached_bytes, buf, byte_offset as usize)?;
+            read_range(&content.cached_bytes, buf, byte_offset as usize)?;
             let (from, to) = (byte_offset as usize, byte_offset as usize + buf.len());
             for sector in content.lost_sectors.range(from / SECTOR_BYTES..to.div_ceil(SECTOR_BYTES)) {
                 for position in (sector * SECTOR_BYTES).max(from)..((sector + 1) * SECTOR_BYTES).min(to) {
@@ -482,9 +486,12 @@ impl DiskFile for SimFile {
             }
             if growth_bytes > free_bytes {
                 content.write(byte_offset, &bytes[..bytes.len() - (growth_bytes - free_bytes) as usize]);
-                let is_quota = state.quota_bytes < state.capacity_bytes;
-                let error_kind =
-                    if is_quota { io::ErrorKind::QuotaExceeded } else { io::ErrorKind::StorageFull };
+                let is_limited_by_quota = state.quota_bytes < state.capacity_bytes;
+                let error_kind = if is_limited_by_quota {
+                    io::ErrorKind::QuotaExceeded
+                } else {
+                    io::ErrorKind::StorageFull
+                };
                 return Err(error_kind.into());
             }
             content.write(byte_offset, bytes);

@@ -10,10 +10,10 @@ use meridian_types::{
 };
 
 use super::row_cache::RowCache;
-use super::rows::{LaneFrame, LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, Row, TimeRow};
+use super::rows::{IndexRow, LaneFrame, LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, TimeRow};
 use super::state_rows::StateRowUpdates;
 use super::transactions::{TransactionStep, TransactionUpdates};
-use super::{AppliedMark, Batch, IndexError, KeyValue, LaneState, ProducerState, RecentBatch, Usage, keys};
+use super::{AppliedMark, IndexError, KeyValue, KvBatch, LaneState, ProducerState, RecentBatch, Usage, keys};
 use crate::{ChainHash, FrameHeader, FrameKind, FrameLocation};
 
 /// The parts of a committed, flushed frame that the index needs.
@@ -42,8 +42,9 @@ pub struct ProducerBatch {
     pub last_sequence: i32,
 }
 
-/// Accumulates the index changes of consecutive frames, so that a row touched by many frames is read and written once.
-pub(super) struct ApplyRun<'a> {
+/// Accumulates the index changes of consecutive frames, so that an index entry that many frames change is read and
+/// written only once.
+pub(super) struct FrameApplier<'a> {
     kv: &'a dyn KeyValue,
     cache: &'a mut RowCache,
     shard: ShardId,
@@ -55,7 +56,7 @@ pub(super) struct ApplyRun<'a> {
     usage: BTreeMap<(TenantId, StreamId), Usage>,
     state_rows: StateRowUpdates,
     transactions: TransactionUpdates,
-    batch: Batch,
+    batch: KvBatch,
 }
 
 /// The changes that the frames being applied make to one lane.
@@ -65,8 +66,9 @@ struct LaneUpdate {
     frames: Vec<LaneFrame>,
 }
 
-impl<'a> ApplyRun<'a> {
-    /// Starts applying frames after the shard's applied mark. Rows found in `cache` are not read from the store.
+impl<'a> FrameApplier<'a> {
+    /// Starts applying frames after the shard's last applied frame. Index entries found in `cache` are not read from
+    /// the store.
     pub fn new(kv: &'a dyn KeyValue, cache: &'a mut RowCache, shard: ShardId) -> Result<Self, IndexError> {
         let initial_mark = AppliedMark {
             seq: Seq::ZERO,
@@ -74,7 +76,7 @@ impl<'a> ApplyRun<'a> {
             hlc: Hlc::ZERO,
             chain_hash: ChainHash::GENESIS,
         };
-        let applied_mark = cache.mark(kv, shard)?.unwrap_or(initial_mark);
+        let applied_mark = cache.applied_mark(kv, shard)?.unwrap_or(initial_mark);
         Ok(Self {
             kv,
             cache,
@@ -87,7 +89,7 @@ impl<'a> ApplyRun<'a> {
             usage: BTreeMap::new(),
             state_rows: StateRowUpdates::default(),
             transactions: TransactionUpdates::default(),
-            batch: Batch::default(),
+            batch: KvBatch::default(),
         })
     }
 
@@ -111,8 +113,8 @@ impl<'a> ApplyRun<'a> {
             self.add_to_producer(frame)?;
             self.add_to_usage(header)?;
             if let Some(step) = frame.transaction {
-                let position = (header.lane(), header.base_offset, header.hlc);
-                self.transactions.add(self.kv, position, step, &mut self.batch)?;
+                let batch_position = (header.lane(), header.base_offset, header.hlc);
+                self.transactions.add(self.kv, batch_position, step, &mut self.batch)?;
             }
         }
         if let Some(payload) = &frame.state_rows {
@@ -135,8 +137,8 @@ impl<'a> ApplyRun<'a> {
                 last_hlc: Hlc::ZERO,
                 last_timestamp: Timestamp(0),
                 max_timestamp: Timestamp(0),
-                bytes: 0,
-                events: 0,
+                total_bytes: 0,
+                total_events: 0,
                 dropped_bytes: 0,
             });
             self.lanes.insert(lane, LaneUpdate { state, first_offset: state.end, frames: Vec::new() });
@@ -148,30 +150,30 @@ impl<'a> ApplyRun<'a> {
         if base != state.end {
             return Err(IndexError::LaneGap { lane, end: state.end, got: base, seq });
         }
-        let end = match base.0.checked_add(u64::from(events)) {
-            Some(end) if events > 0 => Offset(end),
+        let end_offset = match base.0.checked_add(u64::from(events)) {
+            Some(end_offset) if events > 0 => Offset(end_offset),
             _ => return Err(IndexError::InvalidEventCount { lane, seq, events }),
         };
         frames.push(LaneFrame { events, seq, location: frame.location });
         // Only a batch with a new maximum timestamp can be the result of a time lookup.
-        if state.events == 0 || frame.max_timestamp > state.max_timestamp {
+        if state.total_events == 0 || frame.max_timestamp > state.max_timestamp {
             self.batch.put(TimeRow::FAMILY, keys::time(lane, frame.max_timestamp), TimeRow(base).encode());
             state.max_timestamp = frame.max_timestamp;
         }
-        state.end = end;
+        state.end = end_offset;
         state.last_hlc = header.hlc;
         state.last_timestamp = frame.max_timestamp;
-        state.bytes = state.bytes.saturating_add(u64::from(header.payload_len));
-        state.events = state.events.saturating_add(u64::from(events));
+        state.total_bytes = state.total_bytes.saturating_add(u64::from(header.payload_len));
+        state.total_events = state.total_events.saturating_add(u64::from(events));
         Ok(())
     }
 
     fn add_to_producer(&mut self, frame: &FrameEffects) -> Result<(), IndexError> {
         let Some(batch) = frame.producer.filter(|batch| batch.id.is_some()) else { return Ok(()) };
-        let key = (frame.header.lane(), batch.id);
-        let state = match self.producers.remove(&key) {
+        let producer_key = (frame.header.lane(), batch.id);
+        let state = match self.producers.remove(&producer_key) {
             Some(state) => Some(state),
-            None => self.cache.producer(self.kv, key)?,
+            None => self.cache.producer(self.kv, producer_key)?,
         };
         let mut state = state.unwrap_or_else(|| ProducerState::new(batch.epoch));
         let recent_batch = RecentBatch {
@@ -182,7 +184,7 @@ impl<'a> ApplyRun<'a> {
             hlc: frame.header.hlc,
         };
         state.add(batch.epoch, recent_batch);
-        self.producers.insert(key, state);
+        self.producers.insert(producer_key, state);
         Ok(())
     }
 
@@ -198,8 +200,8 @@ impl<'a> ApplyRun<'a> {
         Ok(())
     }
 
-    /// Writes all rows and the applied mark. Returns, per volume file, the bytes of earlier frames that are now
-    /// superseded.
+    /// Writes all changed index entries and the shard's new applied position. Returns, per volume file, the bytes of
+    /// earlier frames that are now superseded.
     pub fn write(self) -> Result<BTreeMap<u64, u64>, IndexError> {
         let Self {
             kv,

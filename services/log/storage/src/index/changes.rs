@@ -26,25 +26,28 @@ impl LaneChanges {
         self.changed_lanes.lock().remove(&shard);
     }
 
-    /// Returns the last range of the lane's bytes that this replica skipped instead of receiving, since the index was
-    /// opened. Positions count from the lane's first byte.
+    /// Returns the last byte range of the lane that this replica never received, because its source had already deleted
+    /// the events. Only ranges since the index was opened are known. Positions count from the lane's first byte.
     pub fn last_skipped_range(&self, lane: Lane) -> Option<Range<u64>> {
         self.skipped_ranges.lock().get(&lane).cloned()
     }
 
-    /// Marks lanes as changed. Call this after writing their rows, because the watcher then reads them.
+    /// Marks lanes as changed. Call this after updating the lanes in the index, because the watcher then reads them
+    /// from there.
     pub(super) fn record_changed(&self, shard: ShardId, lanes: impl IntoIterator<Item = Lane>) {
         if let Some(changed) = self.changed_lanes.lock().get_mut(&shard) {
             changed.extend(lanes);
         }
     }
 
-    /// Records a skipped range. Call this before writing the lane's row, so the bytes are never counted as received.
-    pub(super) fn record_skipped(&self, lane: Lane, bytes: Range<u64>) {
-        let mut skipped = self.skipped_ranges.lock();
-        let previous = skipped.get(&lane).filter(|previous| previous.end == bytes.start);
-        let start = previous.map_or(bytes.start, |previous| previous.start);
-        skipped.insert(lane, start..bytes.end);
+    /// Records a byte range of the lane that this replica never received. Call this before updating the lane in the
+    /// index, so that the bytes are never counted as received.
+    pub(super) fn record_skipped(&self, lane: Lane, byte_range: Range<u64>) {
+        let mut skipped_ranges = self.skipped_ranges.lock();
+        let adjacent_range =
+            skipped_ranges.get(&lane).filter(|adjacent_range| adjacent_range.end == byte_range.start);
+        let merged_start = adjacent_range.map_or(byte_range.start, |adjacent_range| adjacent_range.start);
+        skipped_ranges.insert(lane, merged_start..byte_range.end);
     }
 }
 

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
-use super::{Batch, Direction, Family, KeyRange, KeyValue, KeyValuePair};
+use super::{Direction, Family, KeyRange, KeyValue, KeyValuePair, KvBatch};
 
 /// A key-value store under test that can simulate a crash.
 pub(super) trait TestStore: Sized {
@@ -25,13 +25,13 @@ pub(super) fn run_suite<S: TestStore>(new_store: impl Fn() -> S) {
 }
 
 fn put(kv: &dyn KeyValue, family: Family, key: &[u8], value: &[u8]) {
-    let mut batch = Batch::default();
+    let mut batch = KvBatch::default();
     batch.put(family, key, value);
     kv.write(batch).expect("a write");
 }
 
 fn delete(kv: &dyn KeyValue, family: Family, key: &[u8]) {
-    let mut batch = Batch::default();
+    let mut batch = KvBatch::default();
     batch.delete(family, key);
     kv.write(batch).expect("a write");
 }
@@ -53,7 +53,7 @@ fn starts_empty(store: impl TestStore) {
 
 fn last_write_wins(store: impl TestStore) {
     let kv = store.kv();
-    let mut batch = Batch::default();
+    let mut batch = KvBatch::default();
     batch.put(Family::Lanes, *b"a", *b"1");
     batch.put(Family::Lanes, *b"a", *b"2");
     batch.put(Family::Lanes, *b"b", *b"1");
@@ -61,8 +61,8 @@ fn last_write_wins(store: impl TestStore) {
     batch.delete(Family::Lanes, *b"c");
     batch.put(Family::Lanes, *b"c", *b"");
     kv.write(batch).expect("a write");
-    let rows = [(b"a".to_vec(), b"2".to_vec()), (b"c".to_vec(), Vec::new())];
-    assert_eq!(scan_all(kv, Family::Lanes), rows);
+    let expected_pairs = [(b"a".to_vec(), b"2".to_vec()), (b"c".to_vec(), Vec::new())];
+    assert_eq!(scan_all(kv, Family::Lanes), expected_pairs);
     assert_eq!(get(kv, Family::Lanes, b"c"), Some(Vec::new()), "an empty value is a value");
 }
 
@@ -87,46 +87,46 @@ fn scans_range_in_both_directions(store: impl TestStore) {
     for key in keys.iter().skip(1).step_by(2) {
         put(kv, Family::Offsets, key, key);
     }
-    let scan = |range: &KeyRange, direction, limit| -> Vec<Vec<u8>> {
+    let scan_keys = |range: &KeyRange, direction, limit| -> Vec<Vec<u8>> {
         let pairs = kv.scan(Family::Offsets, range, direction, limit).expect("a scan");
         pairs.into_iter().map(|(key, _)| key).collect()
     };
     let prefix_b = KeyRange::prefix(b"b");
-    assert_eq!(scan(&prefix_b, Direction::Forward, 9), [&b"b"[..], b"b\0", b"ba", b"b\xff"]);
-    assert_eq!(scan(&prefix_b, Direction::Reverse, 9), [&b"b\xff"[..], b"ba", b"b\0", b"b"]);
-    assert_eq!(scan(&prefix_b, Direction::Forward, 2), [&b"b"[..], b"b\0"]);
-    assert_eq!(scan(&prefix_b, Direction::Reverse, 1), [b"b\xff"]);
-    assert!(scan(&prefix_b, Direction::Reverse, 0).is_empty());
-    assert_eq!(scan(&KeyRange::prefix_from(b"b", b"ba"), Direction::Forward, 9), [&b"ba"[..], b"b\xff"]);
-    assert_eq!(scan(&KeyRange::prefix_through(b"b", b"b"), Direction::Reverse, 9), [b"b"]);
-    assert_eq!(scan(&KeyRange::prefix_through(b"b", b"bz"), Direction::Reverse, 1), [b"ba"]);
-    assert_eq!(scan(&KeyRange::prefix(b"\xff"), Direction::Reverse, 9), [b"\xff\xff"]);
-    assert!(scan(&KeyRange::prefix(b"d"), Direction::Reverse, 9).is_empty());
+    assert_eq!(scan_keys(&prefix_b, Direction::Forward, 9), [&b"b"[..], b"b\0", b"ba", b"b\xff"]);
+    assert_eq!(scan_keys(&prefix_b, Direction::Reverse, 9), [&b"b\xff"[..], b"ba", b"b\0", b"b"]);
+    assert_eq!(scan_keys(&prefix_b, Direction::Forward, 2), [&b"b"[..], b"b\0"]);
+    assert_eq!(scan_keys(&prefix_b, Direction::Reverse, 1), [b"b\xff"]);
+    assert!(scan_keys(&prefix_b, Direction::Reverse, 0).is_empty());
+    assert_eq!(scan_keys(&KeyRange::prefix_from(b"b", b"ba"), Direction::Forward, 9), [&b"ba"[..], b"b\xff"]);
+    assert_eq!(scan_keys(&KeyRange::prefix_through(b"b", b"b"), Direction::Reverse, 9), [b"b"]);
+    assert_eq!(scan_keys(&KeyRange::prefix_through(b"b", b"bz"), Direction::Reverse, 1), [b"ba"]);
+    assert_eq!(scan_keys(&KeyRange::prefix(b"\xff"), Direction::Reverse, 9), [b"\xff\xff"]);
+    assert!(scan_keys(&KeyRange::prefix(b"d"), Direction::Reverse, 9).is_empty());
     assert!(
-        scan(&KeyRange::prefix_from(b"b", b"x"), Direction::Forward, 9).is_empty(),
+        scan_keys(&KeyRange::prefix_from(b"b", b"x"), Direction::Forward, 9).is_empty(),
         "it ends before it begins"
     );
-    assert_eq!(scan(&KeyRange::all(), Direction::Forward, usize::MAX), keys);
+    assert_eq!(scan_keys(&KeyRange::all(), Direction::Forward, usize::MAX), keys);
 }
 
 fn crash_rolls_back_to_last_flush(store: impl TestStore) {
     let store = store.crash();
-    let write = |kv: &dyn KeyValue, value: &[u8]| {
-        let mut batch = Batch::default();
+    let write_value = |kv: &dyn KeyValue, value: &[u8]| {
+        let mut batch = KvBatch::default();
         for &family in Family::ALL {
             batch.put(family, *b"key", value);
         }
         kv.write(batch).expect("a write");
     };
-    write(store.kv(), b"flushed");
+    write_value(store.kv(), b"flushed");
     store.kv().flush().expect("a flush");
-    write(store.kv(), b"lost");
+    write_value(store.kv(), b"lost");
     put(store.kv(), Family::Marks, b"lost", b"too");
     let store = store.crash();
     for &family in Family::ALL {
         assert_eq!(scan_all(store.kv(), family), [(b"key".to_vec(), b"flushed".to_vec())]);
     }
-    write(store.kv(), b"after");
+    write_value(store.kv(), b"after");
     store.kv().flush().expect("a flush");
     let store = store.crash().crash();
     for &family in Family::ALL {
@@ -156,7 +156,7 @@ fn empty_flush_succeeds(store: impl TestStore) {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum StoreOperation {
     Write(Vec<(Family, Vec<u8>, Option<Vec<u8>>)>),
     Get(Family, Vec<u8>),
     Scan(Family, Vec<u8>, Option<Vec<u8>>, bool, usize),
@@ -164,21 +164,22 @@ enum Step {
     Crash,
 }
 
-fn steps_strategy() -> impl Strategy<Value = Vec<Step>> {
+fn steps_strategy() -> impl Strategy<Value = Vec<StoreOperation>> {
     // Use few, short keys so that they collide and are prefixes of each other.
-    let family = || prop::sample::select(&Family::ALL[..4]);
-    let key = || prop::collection::vec(prop::sample::select(&[0u8, 1, 0x7f, 0xff][..]), 0..3);
-    let value = || prop::option::weighted(0.7, prop::collection::vec(any::<u8>(), 0..40));
-    let change = (family(), key().prop_filter("RocksDB's keys", |key| !key.is_empty()), value());
-    let step = prop_oneof![
-        8 => prop::collection::vec(change, 0..6).prop_map(Step::Write),
-        4 => (family(), key()).prop_map(|(family, key)| Step::Get(family, key)),
-        6 => (family(), key(), prop::option::of(key()), any::<bool>(), 0usize..5)
-            .prop_map(|(family, from, to, forward, limit)| Step::Scan(family, from, to, forward, limit)),
-        2 => Just(Step::Flush),
-        1 => Just(Step::Crash),
+    let any_family = || prop::sample::select(&Family::ALL[..4]);
+    let any_key = || prop::collection::vec(prop::sample::select(&[0u8, 1, 0x7f, 0xff][..]), 0..3);
+    let any_value = || prop::option::weighted(0.7, prop::collection::vec(any::<u8>(), 0..40));
+    let any_change =
+        (any_family(), any_key().prop_filter("RocksDB's keys", |any_key| !any_key.is_empty()), any_value());
+    let any_step = prop_oneof![
+        8 => prop::collection::vec(any_change, 0..6).prop_map(StoreOperation::Write),
+        4 => (any_family(), any_key()).prop_map(|(any_family, any_key)| StoreOperation::Get(any_family, any_key)),
+        6 => (any_family(), any_key(), prop::option::of(any_key()), any::<bool>(), 0usize..5)
+            .prop_map(|(any_family, from, to, forward, limit)| StoreOperation::Scan(any_family, from, to, forward, limit)),
+        2 => Just(StoreOperation::Flush),
+        1 => Just(StoreOperation::Crash),
     ];
-    prop::collection::vec(step, 1..60)
+    prop::collection::vec(any_step, 1..60)
 }
 
 /// Applies the same random steps to both stores and checks that results and final contents match.
@@ -188,8 +189,8 @@ pub(super) fn compare_stores<A: TestStore, B: TestStore>(a: impl Fn() -> A, b: i
         let (mut a, mut b) = (a(), b());
         for step in steps {
             match step {
-                Step::Write(changes) => {
-                    let mut batch = Batch::default();
+                StoreOperation::Write(changes) => {
+                    let mut batch = KvBatch::default();
                     for (family, key, value) in changes {
                         match value {
                             Some(value) => batch.put(family, key, value),
@@ -198,15 +199,17 @@ pub(super) fn compare_stores<A: TestStore, B: TestStore>(a: impl Fn() -> A, b: i
                     }
                     prop_assert_eq!(a.kv().write(batch.clone()), b.kv().write(batch));
                 }
-                Step::Get(family, key) => prop_assert_eq!(a.kv().get(family, &key), b.kv().get(family, &key)),
-                Step::Scan(family, start_key, end_key, forward, limit) => {
+                StoreOperation::Get(family, key) => {
+                    prop_assert_eq!(a.kv().get(family, &key), b.kv().get(family, &key))
+                }
+                StoreOperation::Scan(family, start_key, end_key, forward, limit) => {
                     let range = KeyRange { start_key, end_key };
                     let direction = if forward { Direction::Forward } else { Direction::Reverse };
-                    let actual = a.kv().scan(family, &range, direction, limit);
-                    prop_assert_eq!(actual, b.kv().scan(family, &range, direction, limit));
+                    let actual_pairs = a.kv().scan(family, &range, direction, limit);
+                    prop_assert_eq!(actual_pairs, b.kv().scan(family, &range, direction, limit));
                 }
-                Step::Flush => prop_assert_eq!(a.kv().flush(), b.kv().flush()),
-                Step::Crash => (a, b) = (a.crash(), b.crash()),
+                StoreOperation::Flush => prop_assert_eq!(a.kv().flush(), b.kv().flush()),
+                StoreOperation::Crash => (a, b) = (a.crash(), b.crash()),
             }
         }
         let (a, b) = (a.crash(), b.crash());

@@ -22,17 +22,17 @@ pub(super) type DeadBytesByFile = BTreeMap<u64, DeadBytes>;
 impl DeadBytes {
     /// Loads the counts of all files from the index.
     pub(super) fn read_all(kv: &dyn KeyValue) -> Result<DeadBytesByFile, IndexError> {
-        let range = KeyRange::prefix(&keys::cursor(keys::DEAD_BYTES_KIND, &[]));
-        let pairs = kv.scan(Family::Cursors, &range, Direction::Forward, usize::MAX)?;
+        let key_range = KeyRange::prefix(&keys::cursor(keys::DEAD_BYTES_KIND, &[]));
+        let pairs = kv.scan(Family::Cursors, &key_range, Direction::Forward, usize::MAX)?;
         let parse_row = |(key, value): (Vec<u8>, Vec<u8>)| {
             let parse_u64 = |bytes: &[u8]| Some(u64::from_be_bytes(bytes.try_into().ok()?));
-            let parse = || {
+            let try_parse = || {
                 let (file, bytes, since) =
                     (parse_u64(key.get(1..)?)?, parse_u64(value.get(..8)?)?, parse_u64(value.get(8..)?)?);
                 Some((file, DeadBytes { bytes, first_dead_at: Timestamp(since) }))
             };
             let error = RowError::Value("cannot decode the count of deleted bytes in a volume file");
-            parse().ok_or(IndexError::InvalidRow { family: Family::Cursors, key: key.clone(), error })
+            try_parse().ok_or(IndexError::InvalidRow { family: Family::Cursors, key: key.clone(), error })
         };
         pairs.into_iter().map(parse_row).collect()
     }

@@ -34,8 +34,10 @@ pub enum IndexError {
         supported: u32,
     },
     /// A frame is not the next one in its shard.
-    #[error("internal error: frames of shard {shard} reached the index out of order: expected frame {expected}, \
-     but got frame {got}")]
+    #[error(
+        "internal error: frames of shard {shard} reached the index out of order: expected frame {expected}, \
+     but got frame {got}"
+    )]
     OutOfOrder {
         shard: ShardId,
         /// The seq after the applied mark or the previous frame.
@@ -50,9 +52,7 @@ pub enum IndexError {
     )]
     ChainMismatch { shard: ShardId, seq: Seq },
     /// The frames to apply include one from another shard.
-    #[error(
-        "internal error: cannot index frame {seq}: it belongs to shard {got}, not to shard {shard}"
-    )]
+    #[error("internal error: cannot index frame {seq}: it belongs to shard {got}, not to shard {shard}")]
     WrongShard {
         /// The shard whose frames are being applied.
         shard: ShardId,
@@ -87,13 +87,13 @@ pub enum IndexError {
         seq: Seq,
     },
     /// A relocated frame is not applied, or differs from the applied frame.
-    #[error(
-        "cannot update the location of frame {seq} of shard {shard}: the frame does not match the index"
-    )]
+    #[error("cannot update the location of frame {seq} of shard {shard}: the frame does not match the index")]
     NotApplied { shard: ShardId, seq: Seq },
     /// An `Events` frame has no events, or would overflow the offset range.
-    #[error("the log is corrupt: frame {seq} of lane {lane} has an invalid event count ({events}). This replica \
-     must stop accepting writes")]
+    #[error(
+        "the log is corrupt: frame {seq} of lane {lane} has an invalid event count ({events}). This replica \
+     must stop accepting writes"
+    )]
     InvalidEventCount {
         lane: Lane,
         seq: Seq,

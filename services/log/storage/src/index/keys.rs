@@ -58,10 +58,12 @@ use super::row_error::RowError;
 /// The newest index format version that this build supports. A higher one is rejected before any write.
 pub const LATEST_FORMAT: u32 = 4;
 
-/// Format of an index with dropped frames or state rows, but no transactions.
+/// The index format version once frames have been compacted away or consumer group state is stored, if there are no
+/// transactions.
 pub const COMPACTION_FORMAT: u32 = 3;
 
-/// Format of an index without dropped frames or state rows. The previous release can read it.
+/// The index format version until frames are compacted away or consumer group state is stored. The previous release can
+/// read this version.
 pub const BASE_FORMAT: u32 = 2;
 
 /// First key byte of state rows in the `cursors` column family.
@@ -113,7 +115,7 @@ families! {
     Places = "places",
     /// Frames by lane offset.
     Offsets = "offsets",
-    /// The first batch to reach each timestamp.
+    /// The time index: for each timestamp, the first batch of a lane that reached it.
     Times = "times",
     /// Offsets and totals of each lane.
     Lanes = "lanes",
@@ -123,7 +125,7 @@ families! {
     Cursors = "cursors",
     /// Stored events and bytes per tenant and stream.
     Usage = "usage",
-    /// The applied mark of each shard.
+    /// The last applied frame of each shard.
     Marks = "marks",
 }
 
@@ -139,7 +141,8 @@ impl Family {
     }
 }
 
-/// Encodes a `marks` key, which is also the prefix of the shard's `places` keys.
+/// Encodes a shard's key in the `marks` column family. It is also the prefix of the shard's keys in the `places` column
+/// family.
 pub fn shard(shard: ShardId) -> [u8; SHARD_KEY_BYTES] {
     let mut key = [0; SHARD_KEY_BYTES];
     key[..4].copy_from_slice(&shard.origin.to_u32().to_be_bytes());
@@ -147,7 +150,7 @@ pub fn shard(shard: ShardId) -> [u8; SHARD_KEY_BYTES] {
     key
 }
 
-/// Encodes a `places` key: `shard ‖ seq`.
+/// Encodes the key of a frame's location in the `places` column family: `shard ‖ seq`.
 pub fn location(id: ShardId, seq: Seq) -> [u8; SHARD_KEY_BYTES + 8] {
     let mut key = [0; SHARD_KEY_BYTES + 8];
     key[..SHARD_KEY_BYTES].copy_from_slice(&shard(id));
@@ -322,10 +325,10 @@ mod tests {
     /// Pins the on-disk key encoding. Changing a key requires a new format and a reader for the old one.
     #[test]
     fn key_encoding_is_stable() {
-        let names: Vec<&str> = Family::ALL.iter().map(|family| family.name()).collect();
+        let family_names: Vec<&str> = Family::ALL.iter().map(|family| family.name()).collect();
         let expected_names =
             ["default", "places", "offsets", "times", "lanes", "producers", "cursors", "usage", "marks"];
-        assert_eq!(names, expected_names);
+        assert_eq!(family_names, expected_names);
         assert_eq!(FORMAT_KEY, b"format");
         assert_eq!(hex(&shard(SHARD)), "010203040506");
         assert_eq!(hex(&location(SHARD, Seq(0xa1a2_a3a4_a5a6_a7a8))), "010203040506a1a2a3a4a5a6a7a8");

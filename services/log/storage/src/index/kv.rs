@@ -14,7 +14,7 @@ pub type KeyValuePair = (Vec<u8>, Vec<u8>);
 /// order, across all families.
 pub trait KeyValue: Send + Sync + 'static {
     /// Applies the batch atomically. If a key is changed twice, the later change wins.
-    fn write(&self, batch: Batch) -> Result<(), KvError>;
+    fn write(&self, batch: KvBatch) -> Result<(), KvError>;
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, KvError>;
 
@@ -42,7 +42,7 @@ pub enum Direction {
 
 /// One change of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum KvChange {
     /// Sets a key.
     Put { family: Family, key: Vec<u8>, value: Vec<u8> },
     /// Removes a key if it exists.
@@ -51,20 +51,20 @@ pub enum Change {
 
 /// Changes that are written together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Batch {
+pub struct KvBatch {
     /// The changes, in the order in which they apply.
-    pub changes: Vec<Change>,
+    pub changes: Vec<KvChange>,
 }
 
-impl Batch {
+impl KvBatch {
     /// Sets a key.
     pub fn put(&mut self, family: Family, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
-        self.changes.push(Change::Put { family, key: key.into(), value: value.into() });
+        self.changes.push(KvChange::Put { family, key: key.into(), value: value.into() });
     }
 
     /// Removes a key if it exists.
     pub fn delete(&mut self, family: Family, key: impl Into<Vec<u8>>) {
-        self.changes.push(Change::Delete { family, key: key.into() });
+        self.changes.push(KvChange::Delete { family, key: key.into() });
     }
 }
 
@@ -94,15 +94,15 @@ impl KeyRange {
 
     /// Returns the keys that start with `prefix`, up to and including `key`.
     pub fn prefix_through(prefix: &[u8], key: &[u8]) -> Self {
-        let mut to = key.to_vec();
-        to.push(0);
-        Self { start_key: prefix.to_vec(), end_key: Some(to) }
+        let mut exclusive_end = key.to_vec();
+        exclusive_end.push(0);
+        Self { start_key: prefix.to_vec(), end_key: Some(exclusive_end) }
     }
 
     /// Returns whether the range contains no key. Scans check this first, because neither `BTreeMap::range` nor RocksDB
     /// accepts crossed bounds.
     pub(super) fn is_empty(&self) -> bool {
-        self.end_key.as_ref().is_some_and(|to| *to <= self.start_key)
+        self.end_key.as_ref().is_some_and(|exclusive_end| *exclusive_end <= self.start_key)
     }
 }
 

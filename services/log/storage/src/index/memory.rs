@@ -6,20 +6,20 @@ use std::ops::Bound;
 use parking_lot::Mutex;
 
 use super::keys::Family;
-use super::{Batch, Change, Direction, KeyRange, KeyValue, KeyValuePair, KvError};
+use super::{Direction, KeyRange, KeyValue, KeyValuePair, KvBatch, KvChange, KvError};
 
 /// An in-memory [`KeyValue`] store whose [`crash`](Self::crash) loses exactly the writes since the last flush.
 #[derive(Debug, Default)]
-pub struct MemoryKeyValue(Mutex<State>);
+pub struct MemoryKeyValue(Mutex<MemoryStoreState>);
 
 type RowsByFamily = BTreeMap<Family, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 #[derive(Debug, Default)]
-struct State {
+struct MemoryStoreState {
     live_rows: RowsByFamily,
     durable_rows: RowsByFamily,
     /// Changes since the last flush, kept so that a flush takes time proportional to the writes, not to the store size.
-    unflushed_changes: Vec<Change>,
+    unflushed_changes: Vec<KvChange>,
 }
 
 impl MemoryKeyValue {
@@ -35,19 +35,19 @@ impl MemoryKeyValue {
     }
 }
 
-fn apply_change(rows: &mut RowsByFamily, change: Change) {
+fn apply_change(rows: &mut RowsByFamily, change: KvChange) {
     match change {
-        Change::Put { family, key, value } => {
+        KvChange::Put { family, key, value } => {
             rows.entry(family).or_default().insert(key, value);
         }
-        Change::Delete { family, key } => {
+        KvChange::Delete { family, key } => {
             rows.entry(family).or_default().remove(&key);
         }
     }
 }
 
 impl KeyValue for MemoryKeyValue {
-    fn write(&self, batch: Batch) -> Result<(), KvError> {
+    fn write(&self, batch: KvBatch) -> Result<(), KvError> {
         let mut state = self.0.lock();
         for change in batch.changes {
             state.unflushed_changes.push(change.clone());

@@ -35,7 +35,7 @@ pub use changes::LaneChanges;
 pub use dead_bytes::DeadBytes;
 pub use error::IndexError;
 pub use keys::Family;
-pub use kv::{Batch, Change, Direction, KeyRange, KeyValue, KeyValuePair, KvError};
+pub use kv::{Direction, KeyRange, KeyValue, KeyValuePair, KvBatch, KvChange, KvError};
 pub use memory::MemoryKeyValue;
 pub use rocks::{RocksConfig, RocksKeyValue};
 pub use row_error::RowError;

@@ -1,8 +1,8 @@
 //! Implements [`KeyValue`] on RocksDB.
 //!
 //! The write-ahead log is disabled, because the volume is the log. Atomic flush is enabled, so the disk always holds a
-//! prefix of the batches across all families and no flush separates a mark from its rows. Closing does not flush:
-//! without [`flush`](KeyValue::flush), a clean shutdown is the same as a crash.
+//! prefix of the batches across all column families, and a shard's applied position always matches its indexed data.
+//! Closing does not flush: without [`flush`](KeyValue::flush), a clean shutdown is the same as a crash.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use rustix::process::{Pid, setpriority_process};
 
 use super::keys::{FORMAT_KEY, Family, LATEST_FORMAT, StoredFormat};
 use super::kv::Operation;
-use super::{Batch, Change, Direction, KeyRange, KeyValue, KeyValuePair, KvError};
+use super::{Direction, KeyRange, KeyValue, KeyValuePair, KvBatch, KvChange, KvError};
 use crate::disk::DirectoryMovedError;
 use crate::priority::BACKGROUND_NICE;
 
@@ -57,20 +57,20 @@ impl RocksKeyValue {
     pub fn open(dir: &Path, config: &RocksConfig) -> Result<Self, KvError> {
         check_format(dir)?;
         let open_error = |error| to_kv_error(Operation::Open, dir, error);
-        let cache = Cache::new_lru_cache(config.block_cache_bytes);
+        let block_cache = Cache::new_lru_cache(config.block_cache_bytes);
         let write_buffers = WriteBufferManager::new_write_buffer_manager(config.memtable_bytes, false);
         let compaction_enabled = has_room_to_compact(dir, true);
-        let families = Family::ALL
+        let family_descriptors = Family::ALL
             .iter()
             .map(|&family| {
-                let mut options = family_options(family, config, &cache)?;
+                let mut options = family_options(family, config, &block_cache)?;
                 options.set_disable_auto_compactions(!compaction_enabled);
                 Ok(ColumnFamilyDescriptor::new(family.name(), options))
             })
             .collect::<Result<Vec<_>, _>>()
             .map_err(open_error)?;
         let options = database_options(config, &write_buffers).map_err(open_error)?;
-        let db = DB::open_cf_descriptors(&options, dir, families).map_err(open_error)?;
+        let db = DB::open_cf_descriptors(&options, dir, family_descriptors).map_err(open_error)?;
         lower_compaction_priority();
         for family in Family::ALL {
             if db.cf_handle(family.name()).is_none() {
@@ -85,8 +85,8 @@ impl RocksKeyValue {
         check_format(dir)?;
         let mut options = Options::default();
         options.set_max_open_files(i32::from(RocksConfig::default().max_open_files));
-        let families = Family::ALL.iter().map(|family| family.name());
-        let db = DB::open_cf_for_read_only(&options, dir, families, false)
+        let family_descriptors = Family::ALL.iter().map(|family| family.name());
+        let db = DB::open_cf_for_read_only(&options, dir, family_descriptors, false)
             .map_err(|error| to_kv_error(Operation::Open, dir, error))?;
         Ok(Self { db, compaction_enabled: Mutex::new(false) })
     }
@@ -99,10 +99,10 @@ impl RocksKeyValue {
         if has_room == *compaction_enabled {
             return;
         }
-        let disable_option = if has_room { "false" } else { "true" };
+        let disable_compactions = if has_room { "false" } else { "true" };
         let set_option = |family: &Family| {
             let family = self.family(*family).ok()?;
-            self.db.set_options_cf(family, &[("disable_auto_compactions", disable_option)]).ok()
+            self.db.set_options_cf(family, &[("disable_auto_compactions", disable_compactions)]).ok()
         };
         if Family::ALL.iter().all(|family| set_option(family).is_some()) {
             *compaction_enabled = has_room;
@@ -126,17 +126,17 @@ impl RocksKeyValue {
 }
 
 impl KeyValue for RocksKeyValue {
-    fn write(&self, batch: Batch) -> Result<(), KvError> {
-        let mut rows = WriteBatch::default();
+    fn write(&self, batch: KvBatch) -> Result<(), KvError> {
+        let mut write_batch = WriteBatch::default();
         for change in batch.changes {
             match change {
-                Change::Put { family, key, value } => rows.put_cf(self.family(family)?, key, value),
-                Change::Delete { family, key } => rows.delete_cf(self.family(family)?, key),
+                KvChange::Put { family, key, value } => write_batch.put_cf(self.family(family)?, key, value),
+                KvChange::Delete { family, key } => write_batch.delete_cf(self.family(family)?, key),
             }
         }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(rows, &options).map_err(|error| self.to_kv_error(Operation::Write, error))
+        self.db.write_opt(write_batch, &options).map_err(|error| self.to_kv_error(Operation::Write, error))
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
@@ -158,59 +158,64 @@ impl KeyValue for RocksKeyValue {
         if let Some(to) = &range.end_key {
             options.set_iterate_upper_bound(to.as_slice());
         }
-        let mut rows = self.db.raw_iterator_cf_opt(self.family(family)?, options);
+        let mut iterator = self.db.raw_iterator_cf_opt(self.family(family)?, options);
         match direction {
-            Direction::Forward => rows.seek_to_first(),
-            Direction::Reverse => rows.seek_to_last(),
+            Direction::Forward => iterator.seek_to_first(),
+            Direction::Reverse => iterator.seek_to_last(),
         }
         let mut pairs = Vec::new();
-        while let Some((key, value)) = rows.item() {
+        while let Some((key, value)) = iterator.item() {
             pairs.push((key.to_vec(), value.to_vec()));
             if pairs.len() == limit {
                 break;
             }
             match direction {
-                Direction::Forward => rows.next(),
-                Direction::Reverse => rows.prev(),
+                Direction::Forward => iterator.next(),
+                Direction::Reverse => iterator.prev(),
             }
         }
         // A corrupt block ends the iterator just as the end of the range does; only the status distinguishes them.
-        rows.status().map_err(|error| self.to_kv_error(Operation::Read, error))?;
+        iterator.status().map_err(|error| self.to_kv_error(Operation::Read, error))?;
         Ok(pairs)
     }
 
     fn flush(&self) -> Result<(), KvError> {
         self.throttle_compactions();
-        let families =
+        let family_descriptors =
             Family::ALL.iter().map(|&family| self.family(family)).collect::<Result<Vec<_>, _>>()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         self.db
-            .flush_cfs_opt(&families.iter().collect::<Vec<_>>(), &options)
+            .flush_cfs_opt(&family_descriptors.iter().collect::<Vec<_>>(), &options)
             .map_err(|error| self.to_kv_error(Operation::Flush, error))
     }
 }
 
 /// RocksDB's upper bound on the output of one compaction.
 const MAX_COMPACTION_BYTES: u64 = 1600 << 20;
-/// Disk space left for the volume to grow into between two checks of whether an index compaction fits.
+/// Disk space that an index compaction must leave free, because the volume keeps growing between two space checks.
 const VOLUME_HEADROOM_BYTES: u64 = 512 << 20;
 
 /// Returns whether the largest possible compaction fits on the disk. Resuming paused compactions requires 25% more
 /// space.
-fn has_room_to_compact(dir: &Path, is_enabled: bool) -> bool {
-    let tables = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let tables = tables.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "sst"));
-    let sst_bytes: u64 = tables.filter_map(|table| Some(table.metadata().ok()?.len())).sum();
+fn has_room_to_compact(dir: &Path, is_compaction_enabled: bool) -> bool {
+    let sst_files = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let sst_files =
+        sst_files.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "sst"));
+    let sst_bytes: u64 = sst_files.filter_map(|table| Some(table.metadata().ok()?.len())).sum();
     // A directory that does not exist yet has nothing to compact.
     statvfs(dir).map_or(true, |disk| {
-        compaction_fits(disk.blocks_available().saturating_mul(disk.fragment_size()), sst_bytes, is_enabled)
+        compaction_fits(
+            disk.blocks_available().saturating_mul(disk.fragment_size()),
+            sst_bytes,
+            is_compaction_enabled,
+        )
     })
 }
 
-fn compaction_fits(available_bytes: u64, index_bytes: u64, is_enabled: bool) -> bool {
+fn compaction_fits(available_bytes: u64, index_bytes: u64, is_compaction_enabled: bool) -> bool {
     let needed_bytes = index_bytes.min(MAX_COMPACTION_BYTES) + VOLUME_HEADROOM_BYTES;
-    available_bytes >= if is_enabled { needed_bytes } else { needed_bytes + needed_bytes / 4 }
+    available_bytes >= if is_compaction_enabled { needed_bytes } else { needed_bytes + needed_bytes / 4 }
 }
 
 /// Rejects a newer or invalid format. Opens the store read-only, since a writable open would create files.
@@ -228,13 +233,15 @@ fn check_format(dir: &Path) -> Result<(), KvError> {
     }
     let open_error = |error| to_kv_error(Operation::Open, dir, error);
     let db = DB::open_for_read_only(&Options::default(), dir, false).map_err(open_error)?;
-    let value = db.get(FORMAT_KEY).map_err(open_error)?;
-    match StoredFormat::parse(value.as_deref()) {
+    let format_value = db.get(FORMAT_KEY).map_err(open_error)?;
+    match StoredFormat::parse(format_value.as_deref()) {
         StoredFormat::Absent | StoredFormat::Older | StoredFormat::Current => Ok(()),
         StoredFormat::Newer(found) => {
             Err(KvError::NewerFormat { dir: dir.display().to_string(), found, supported: LATEST_FORMAT })
         }
-        StoredFormat::Invalid => Err(KvError::Damaged { detail: "the stored format version is not a number".to_owned() }),
+        StoredFormat::Invalid => {
+            Err(KvError::Damaged { detail: "the stored format version is not a number".to_owned() })
+        }
     }
 }
 
@@ -282,29 +289,29 @@ fn database_options(
 }
 
 fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Result<Options, rocksdb::Error> {
-    let mut table = BlockBasedOptions::default();
-    table.set_block_cache(cache);
-    table.set_cache_index_and_filter_blocks(true);
-    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    table.set_bloom_filter(10.0, false);
+    let mut table_options = BlockBasedOptions::default();
+    table_options.set_block_cache(cache);
+    table_options.set_cache_index_and_filter_blocks(true);
+    table_options.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    table_options.set_bloom_filter(10.0, false);
     // Rows of a shard or lane arrive in key order, so an insert hint avoids a memtable search for each. The bindings
     // have no setter for this option.
     let insert_hint_option =
         format!("memtable_insert_with_hint_prefix_extractor=fixed:{}", family.prefix_bytes());
     let mut options = Options::default().get_options_from_string(&insert_hint_option)?;
-    options.set_block_based_table_factory(&table);
+    options.set_block_based_table_factory(&table_options);
     options.set_compression_type(DBCompressionType::Lz4);
-    // Let each column family use a quarter of the memtable budget, because `places` and `offsets` grow much faster
-    // than the rest.
+    // Let each column family use a quarter of the memtable budget, because the `places` and `offsets` families grow
+    // much faster than the others.
     options.set_write_buffer_size((config.memtable_bytes / 4).max(64 << 10));
     options.set_arena_block_size(64 << 10);
     Ok(options)
 }
 
 fn to_kv_error(operation: Operation, dir: &Path, error: rocksdb::Error) -> KvError {
-    let kind = error.kind();
+    let error_kind = error.kind();
     let detail = error.into_string();
-    match kind {
+    match error_kind {
         ErrorKind::Corruption => KvError::Damaged { detail },
         // Detect a held lock from the message text, because RocksDB has no error kind for it.
         ErrorKind::IOError
@@ -374,7 +381,7 @@ mod tests {
         // Each batch writes to two families. Several MiB of batches trigger repeated automatic flushes.
         let batch_count = 20_000u32;
         for number in 0..batch_count {
-            let mut batch = Batch::default();
+            let mut batch = KvBatch::default();
             batch.put(Family::Places, number.to_be_bytes(), [number as u8; 200]);
             batch.put(Family::Marks, b"mark", number.to_le_bytes());
             kv.write(batch).expect("a write");
@@ -387,10 +394,10 @@ mod tests {
             .expect("RocksDB should have flushed automatically");
         let last_batch_number = u32::from_le_bytes(last_batch_number.try_into().expect("four bytes"));
         let rows = kv.scan(Family::Places, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan");
-        let expected: Vec<KeyValuePair> = (0..=last_batch_number)
+        let expected_pairs: Vec<KeyValuePair> = (0..=last_batch_number)
             .map(|number| (number.to_be_bytes().to_vec(), vec![number as u8; 200]))
             .collect();
-        assert!(rows == expected, "mark {last_batch_number}, but {} rows", rows.len());
+        assert!(rows == expected_pairs, "mark {last_batch_number}, but {} rows", rows.len());
     }
 
     #[test]
@@ -402,7 +409,7 @@ mod tests {
     #[test]
     fn rejects_newer_format_without_writing() {
         let store = TempStore::new();
-        let mut batch = Batch::default();
+        let mut batch = KvBatch::default();
         batch.put(Family::Default, FORMAT_KEY, (LATEST_FORMAT + 1).to_le_bytes());
         store.kv().write(batch).expect("a write");
         store.kv().flush().expect("a flush");
@@ -423,9 +430,9 @@ mod tests {
         let dir = Arc::clone(&store.dir);
         let kv = Arc::new(store.kv.expect("open"));
         drop(Index::open(kv).expect("create index"));
-        let reopened = open_small(dir.path()).expect("opens again");
-        let format = reopened.get(Family::Default, FORMAT_KEY).expect("a read");
-        assert_eq!(StoredFormat::parse(format.as_deref()), StoredFormat::Current);
+        let reopened_store = open_small(dir.path()).expect("opens again");
+        let stored_format = reopened_store.get(Family::Default, FORMAT_KEY).expect("a read");
+        assert_eq!(StoredFormat::parse(stored_format.as_deref()), StoredFormat::Current);
     }
 
     #[test]
@@ -433,7 +440,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("create temp dir");
         let (original_dir, moved_dir) = (dir.path().join("index"), dir.path().join("elsewhere"));
         let kv = open_small(&original_dir).expect("open");
-        let mut batch = Batch::default();
+        let mut batch = KvBatch::default();
         batch.put(Family::Marks, *b"key", *b"value");
         kv.write(batch).expect("a write");
         std::fs::rename(&original_dir, &moved_dir).expect("a move");
@@ -446,7 +453,7 @@ mod tests {
         let store = TempStore::new();
         let dir = Arc::clone(&store.dir);
         let kv = Arc::new(store.kv.expect("open"));
-        let mut batch = Batch::default();
+        let mut batch = KvBatch::default();
         for number in 0..1_000u32 {
             batch.put(Family::Marks, number.to_be_bytes(), number.to_le_bytes());
         }
@@ -503,15 +510,16 @@ mod tests {
         let dir = tempfile::tempdir().expect("create temp dir");
         let _index = RocksKeyValue::open(dir.path(), &RocksConfig::default()).expect("an index");
         // Reads a compaction thread's nice value, which is the 19th field of `/proc/<pid>/stat`.
-        let nice_of = |stat: &str| {
+        let parse_nice_value = |stat: &str| {
             let (name, fields) = stat.rsplit_once(')')?;
             name.ends_with(COMPACTION_THREAD_NAME)
                 .then(|| fields.split_whitespace().nth(16).map(str::to_owned))?
         };
         let nice_values = || -> Vec<String> {
             let threads = std::fs::read_dir("/proc/self/task").expect("threads").flatten();
-            let stats = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
-            stats.filter_map(|stat| nice_of(&stat)).collect()
+            let thread_stats =
+                threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+            thread_stats.filter_map(|stat| parse_nice_value(&stat)).collect()
         };
         // Poll, because another test may have started the shared threads without yet lowering their priority.
         let start = std::time::Instant::now();

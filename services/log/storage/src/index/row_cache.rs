@@ -5,24 +5,25 @@ use std::hash::Hash;
 
 use meridian_types::{Lane, ProducerId, ShardId, StreamId, TenantId};
 
-use super::rows::{LaneRow, Row, read_row};
+use super::rows::{IndexRow, LaneRow, read_row};
 use super::{AppliedMark, IndexError, KeyValue, LaneState, ProducerState, Usage, keys};
 
-/// Maximum number of cached rows of one kind. Exceeding it clears that kind.
+/// Maximum number of entries in each of the cache's maps. A map that exceeds the limit is cleared.
 const MAX_CACHED_ROWS: usize = 128;
 
-/// The most recently written index rows. They match the store, because any other writer clears this cache.
+/// A cache of the most recently written index rows. It never goes stale, because any other code that writes those rows
+/// clears the cache.
 #[derive(Default)]
 pub(super) struct RowCache {
-    marks: HashMap<ShardId, AppliedMark>,
+    applied_marks: HashMap<ShardId, AppliedMark>,
     lanes: HashMap<Lane, LaneState>,
     producers: HashMap<(Lane, ProducerId), ProducerState>,
     usage: HashMap<(TenantId, StreamId, ShardId), Usage>,
 }
 
 impl RowCache {
-    pub fn mark(&self, kv: &dyn KeyValue, shard: ShardId) -> Result<Option<AppliedMark>, IndexError> {
-        cached_or_read(&self.marks, &shard, || read(kv, &keys::shard(shard)))
+    pub fn applied_mark(&self, kv: &dyn KeyValue, shard: ShardId) -> Result<Option<AppliedMark>, IndexError> {
+        cached_or_read(&self.applied_marks, &shard, || read(kv, &keys::shard(shard)))
     }
 
     pub fn lane(&self, kv: &dyn KeyValue, lane: Lane) -> Result<Option<LaneState>, IndexError> {
@@ -55,7 +56,7 @@ impl RowCache {
         producers: impl IntoIterator<Item = ((Lane, ProducerId), ProducerState)>,
         usage: impl IntoIterator<Item = ((TenantId, StreamId, ShardId), Usage)>,
     ) {
-        insert_all(&mut self.marks, [mark]);
+        insert_all(&mut self.applied_marks, [mark]);
         insert_all(&mut self.lanes, lanes);
         insert_all(&mut self.producers, producers);
         insert_all(&mut self.usage, usage);
@@ -70,12 +71,12 @@ impl RowCache {
 fn cached_or_read<K: Eq + Hash, V: Clone>(
     cache: &HashMap<K, V>,
     key: &K,
-    read: impl FnOnce() -> Result<Option<V>, IndexError>,
+    read_from_store: impl FnOnce() -> Result<Option<V>, IndexError>,
 ) -> Result<Option<V>, IndexError> {
-    cache.get(key).map_or_else(read, |value| Ok(Some(value.clone())))
+    cache.get(key).map_or_else(read_from_store, |value| Ok(Some(value.clone())))
 }
 
-fn read<R: Row>(kv: &dyn KeyValue, key: &[u8]) -> Result<Option<R>, IndexError> {
+fn read<R: IndexRow>(kv: &dyn KeyValue, key: &[u8]) -> Result<Option<R>, IndexError> {
     read_row(kv, key)
 }
 

@@ -36,10 +36,10 @@ pub struct LaneState {
     /// The highest timestamp in any batch.
     pub max_timestamp: Timestamp,
     /// Total payload bytes since offset 0.
-    pub bytes: u64,
+    pub total_bytes: u64,
     /// Total events since offset 0.
-    pub events: u64,
-    /// The part of `bytes` that is no longer retained.
+    pub total_events: u64,
+    /// The part of `total_bytes` that is no longer retained.
     pub dropped_bytes: u64,
 }
 
@@ -51,10 +51,11 @@ pub struct Usage {
     pub bytes: u64,
 }
 
-/// Limits the size of `places` and `offsets` rows, because a lookup decodes the whole row.
+/// Maximum number of frames in one index row of the `places` or `offsets` column family. Rows are kept small because a
+/// lookup decodes the whole row.
 pub(super) const MAX_FRAMES_PER_ROW: usize = 64;
 
-/// A `places` row: the locations of consecutive frames of a shard.
+/// A row of the `places` column family: the locations of consecutive frames of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LocationsRow {
     pub locations: Vec<FrameLocation>,
@@ -111,7 +112,7 @@ impl LaneRow {
     pub fn from_state(lane: Lane, state: &LaneState) -> Self {
         debug_assert_eq!(lane.origin, state.shard.origin, "a lane lives in a shard of its origin");
         let LaneState { tenant, start, end, last_hlc, last_timestamp, max_timestamp, .. } = *state;
-        let LaneState { shard, bytes, events, dropped_bytes, .. } = *state;
+        let LaneState { shard, total_bytes, total_events, dropped_bytes, .. } = *state;
         Self {
             shard_no: shard.no,
             tenant,
@@ -120,15 +121,15 @@ impl LaneRow {
             last_hlc,
             last_timestamp,
             max_timestamp,
-            bytes,
-            events,
+            bytes: total_bytes,
+            events: total_events,
             dropped_bytes,
         }
     }
 
     pub fn into_state(self, lane: Lane) -> LaneState {
         let Self { shard_no, tenant, start, end, last_hlc, last_timestamp, max_timestamp, .. } = self;
-        let Self { bytes, events, dropped_bytes, .. } = self;
+        let Self { bytes: total_bytes, events: total_events, dropped_bytes, .. } = self;
         let shard = ShardId { origin: lane.origin, no: shard_no };
         LaneState {
             shard,
@@ -138,15 +139,15 @@ impl LaneRow {
             last_hlc,
             last_timestamp,
             max_timestamp,
-            bytes,
-            events,
+            total_bytes,
+            total_events,
             dropped_bytes,
         }
     }
 }
 
 /// A value in a column family, encoded as a version byte followed by its fields.
-pub(super) trait Row: Sized {
+pub(super) trait IndexRow: Sized {
     /// The column family that stores this row type.
     const FAMILY: Family;
     /// The row version that this build writes.
@@ -181,22 +182,22 @@ pub(super) trait Row: Sized {
 }
 
 /// Reads and decodes the row at `key`.
-pub(super) fn read_row<R: Row>(kv: &dyn KeyValue, key: &[u8]) -> Result<Option<R>, IndexError> {
+pub(super) fn read_row<R: IndexRow>(kv: &dyn KeyValue, key: &[u8]) -> Result<Option<R>, IndexError> {
     let Some(value) = kv.get(R::FAMILY, key)? else { return Ok(None) };
     let row = R::decode(&value);
     row.map(Some).map_err(|error| IndexError::InvalidRow { family: R::FAMILY, key: key.to_vec(), error })
 }
 
 /// Scans a range, decoding each value and parsing each key with `parse`.
-pub(super) fn read_rows<R: Row, K>(
+pub(super) fn read_rows<R: IndexRow, K>(
     kv: &dyn KeyValue,
     range: &KeyRange,
     direction: Direction,
     limit: usize,
-    parse: impl Fn(&[u8]) -> Result<K, RowError>,
+    parse_key: impl Fn(&[u8]) -> Result<K, RowError>,
 ) -> Result<Vec<(K, R)>, IndexError> {
     let pairs = kv.scan(R::FAMILY, range, direction, limit)?;
-    let row = |(key, value): (Vec<u8>, Vec<u8>)| match (parse(&key), R::decode(&value)) {
+    let row = |(key, value): (Vec<u8>, Vec<u8>)| match (parse_key(&key), R::decode(&value)) {
         (Ok(parsed), Ok(row)) => Ok((parsed, row)),
         (Err(error), _) | (_, Err(error)) => Err(IndexError::InvalidRow { family: R::FAMILY, key, error }),
     };
@@ -267,7 +268,9 @@ fn encode_count(count: usize, out: &mut Vec<u8>) {
 fn decode_count(fields: &mut FieldReader<'_>) -> Result<usize, RowError> {
     match usize::from(fields.u16()?) {
         0 => Err(RowError::Value("a row of no frames")),
-        count if count > MAX_FRAMES_PER_ROW => Err(RowError::Value("the frame count exceeds the maximum for one index row")),
+        count if count > MAX_FRAMES_PER_ROW => {
+            Err(RowError::Value("the frame count exceeds the maximum for one index row"))
+        }
         count => Ok(count),
     }
 }
@@ -279,7 +282,7 @@ fn decode_event_count(fields: &mut FieldReader<'_>) -> Result<u32, RowError> {
     }
 }
 
-impl Row for LocationsRow {
+impl IndexRow for LocationsRow {
     const FAMILY: Family = Family::Places;
     const VERSION: u8 = 2;
 
@@ -318,7 +321,7 @@ impl Row for LocationsRow {
     }
 }
 
-impl Row for OffsetsRow {
+impl IndexRow for OffsetsRow {
     const FAMILY: Family = Family::Offsets;
     const VERSION: u8 = 2;
 
@@ -354,7 +357,7 @@ impl Row for OffsetsRow {
     }
 }
 
-impl Row for TimeRow {
+impl IndexRow for TimeRow {
     const FAMILY: Family = Family::Times;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
@@ -366,7 +369,7 @@ impl Row for TimeRow {
     }
 }
 
-impl Row for LaneRow {
+impl IndexRow for LaneRow {
     const FAMILY: Family = Family::Lanes;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
@@ -412,7 +415,7 @@ impl Row for LaneRow {
     }
 }
 
-impl Row for ProducerState {
+impl IndexRow for ProducerState {
     const FAMILY: Family = Family::Producers;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
@@ -449,7 +452,7 @@ impl Row for ProducerState {
     }
 }
 
-impl Row for Usage {
+impl IndexRow for Usage {
     const FAMILY: Family = Family::Usage;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
@@ -462,7 +465,7 @@ impl Row for Usage {
     }
 }
 
-impl Row for AppliedMark {
+impl IndexRow for AppliedMark {
     const FAMILY: Family = Family::Marks;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
@@ -518,23 +521,26 @@ mod tests {
         }
     }
 
-    fn mark() -> AppliedMark {
+    fn sample_applied_mark() -> AppliedMark {
         AppliedMark { seq: Seq(1), log_epoch: LogEpoch(2), hlc: Hlc(3), chain_hash: ChainHash([0xcc; 16]) }
     }
 
     /// Asserts that `row` round-trips through `hex`, and that shorter or longer input is rejected.
-    fn assert_golden<R: Row + PartialEq + std::fmt::Debug>(row: R, hex: &str) {
-        let value = row.encode();
-        assert_eq!(value.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), hex.replace(' ', ""));
-        assert_eq!(R::decode(&value).as_ref(), Ok(&row));
-        for len in 0..value.len() {
-            assert_eq!(R::decode(&value[..len]), Err(RowError::Short), "{len} bytes of {row:?}");
+    fn assert_golden<R: IndexRow + PartialEq + std::fmt::Debug>(row: R, hex: &str) {
+        let encoded_row = row.encode();
+        assert_eq!(
+            encoded_row.iter().map(|parse_hex_byte| format!("{parse_hex_byte:02x}")).collect::<String>(),
+            hex.replace(' ', "")
+        );
+        assert_eq!(R::decode(&encoded_row).as_ref(), Ok(&row));
+        for len in 0..encoded_row.len() {
+            assert_eq!(R::decode(&encoded_row[..len]), Err(RowError::Short), "{len} bytes of {row:?}");
         }
-        let mut corrupted = value.clone();
-        corrupted.push(0);
-        assert_eq!(R::decode(&corrupted), Err(RowError::Long));
-        corrupted[0] = 9;
-        assert_eq!(R::decode(&corrupted), Err(RowError::Version(9)));
+        let mut corrupted_value = encoded_row.clone();
+        corrupted_value.push(0);
+        assert_eq!(R::decode(&corrupted_value), Err(RowError::Long));
+        corrupted_value[0] = 9;
+        assert_eq!(R::decode(&corrupted_value), Err(RowError::Version(9)));
     }
 
     /// Pins the on-disk value encoding. Changing a value requires a new version and a reader for the old one.
@@ -569,15 +575,16 @@ mod tests {
         );
         assert_golden(Usage { events: 1, bytes: 2 }, "01 0100000000000000 0200000000000000");
         assert_golden(
-            mark(),
+            sample_applied_mark(),
             "01 0100000000000000 02000000 0300000000000000 cccccccccccccccccccccccccccccccc",
         );
     }
 
     fn from_hex(hex: &str) -> Vec<u8> {
         let digits: Vec<u8> = hex.bytes().filter(u8::is_ascii_hexdigit).collect();
-        let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
-        digits.chunks(2).map(byte).collect()
+        let parse_hex_byte =
+            |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
+        digits.chunks(2).map(parse_hex_byte).collect()
     }
 
     #[test]
@@ -601,8 +608,8 @@ mod tests {
     #[test]
     fn rejects_invalid_values() {
         let empty_frame = LaneFrame { events: 0, ..FRAME };
-        let empty = OffsetsRow { shard_no: ShardNo(0), frames: vec![FRAME, empty_frame] };
-        assert!(matches!(OffsetsRow::decode(&empty.encode()), Err(RowError::Value(_))));
+        let row_with_empty_frame = OffsetsRow { shard_no: ShardNo(0), frames: vec![FRAME, empty_frame] };
+        assert!(matches!(OffsetsRow::decode(&row_with_empty_frame.encode()), Err(RowError::Value(_))));
         for count in [0, MAX_FRAMES_PER_ROW as u16 + 1] {
             let mut row = LocationsRow::new(&[LOCATION]).encode();
             row[1..3].copy_from_slice(&count.to_le_bytes());
@@ -619,7 +626,7 @@ mod tests {
         /// Disk bytes are untrusted: decoding must terminate, and accepted input must re-encode identically.
         #[test]
         fn arbitrary_bytes_fail_or_round_trip(value in prop::collection::vec(any::<u8>(), 0..200)) {
-            fn round_trips<R: Row>(value: &[u8]) -> bool {
+            fn round_trips<R: IndexRow>(value: &[u8]) -> bool {
                 // An older version is re-encoded as the current one.
                 let is_older = value.first().is_some_and(|version| *version < R::VERSION);
                 R::decode(value).map_or(true, |row| row.encode() == value || is_older)

@@ -23,14 +23,14 @@ impl Index {
         limit: usize,
     ) -> Result<Vec<StateRow>, IndexError> {
         let (key_prefix, shard_prefix_len) = (row_key(shard, prefix), row_key(shard, &[]).len());
-        let range = match after_key {
+        let key_range = match after_key {
             // Appending a zero byte gives the smallest key after `after_key`.
             Some(after_key) => {
                 KeyRange::prefix_from(&key_prefix, &[&row_key(shard, after_key)[..], &[0]].concat())
             }
             None => KeyRange::prefix(&key_prefix),
         };
-        let pairs = self.kv.scan(Family::Cursors, &range, Direction::Forward, limit)?;
+        let pairs = self.kv.scan(Family::Cursors, &key_range, Direction::Forward, limit)?;
         let to_row = |(full_key, value): (Vec<u8>, Vec<u8>)| {
             split_value(&full_key, &value)?;
             Ok(StateRow {
@@ -41,7 +41,8 @@ impl Index {
         pairs.into_iter().map(to_row).collect()
     }
 
-    /// Returns whether any row written by `frame` is still current. An undecodable payload counts as live.
+    /// Returns whether any state row that `frame` wrote has not been overwritten since. Also true if the payload cannot
+    /// be decoded.
     pub(crate) fn has_live_rows(&self, frame: &Frame) -> Result<bool, IndexError> {
         let shard = frame.header.shard_id();
         let Some(rows) = StateRow::decode_all(&frame.payload) else { return Ok(true) };
@@ -71,7 +72,7 @@ mod tests {
 
     const SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
 
-    fn index() -> Index {
+    fn new_index() -> Index {
         Index::open(Arc::new(MemoryKeyValue::new())).unwrap()
     }
 
@@ -80,7 +81,7 @@ mod tests {
     }
 
     fn frame(seq: Seq, prev_chain: ChainHash, payload: Bytes) -> Frame {
-        let fields = FrameHeader {
+        let header_fields = FrameHeader {
             kind: FrameKind::CursorCommit,
             origin: SHARD.origin,
             shard: SHARD.no,
@@ -96,7 +97,7 @@ mod tests {
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
         };
-        Frame::build(fields, prev_chain, payload)
+        Frame::build(header_fields, prev_chain, payload)
     }
 
     fn build_log(frames: &[&[StateRow]]) -> Vec<Frame> {
@@ -124,7 +125,7 @@ mod tests {
         index.apply(SHARD, &frames.iter().map(to_effects).collect::<Vec<_>>()).unwrap();
     }
 
-    fn rows(index: &Index) -> Vec<StateRow> {
+    fn stored_rows(index: &Index) -> Vec<StateRow> {
         let mut rows = index.state_rows(SHARD, &[], None, usize::MAX).unwrap();
         rows.retain(|row| row.purges_through().is_none());
         rows
@@ -134,7 +135,8 @@ mod tests {
     fn retains_frame_from_newer_version() {
         let payload = StateRow::encode_all(&[row("key", "value")]);
         let newer_payload = [&[payload[0] + 1], &payload[1..]].concat();
-        let is_live = |payload| index().has_live_rows(&frame(Seq(1), ChainHash::GENESIS, payload)).unwrap();
+        let is_live =
+            |payload| new_index().has_live_rows(&frame(Seq(1), ChainHash::GENESIS, payload)).unwrap();
         assert!(!is_live(payload), "the index has no such row");
         assert!(is_live(newer_payload.into()));
     }
@@ -147,25 +149,25 @@ mod tests {
             &[row("later", "1"), row("stays", "1")],
             &[StateRow::purge_marker(Seq(2))],
         ]);
-        let expected = [row("later", "1"), row("stays", "1")];
-        let (unbatched_index, batched_index) = (index(), index());
+        let expected_rows = [row("later", "1"), row("stays", "1")];
+        let (unbatched_index, batched_index) = (new_index(), new_index());
         log.iter().for_each(|frame| apply(&unbatched_index, std::slice::from_ref(frame)));
         apply(&batched_index, &log);
         for index in [unbatched_index, batched_index] {
-            assert_eq!(rows(&index), expected);
+            assert_eq!(stored_rows(&index), expected_rows);
             let is_live: Vec<bool> = log.iter().map(|frame| index.has_live_rows(frame).unwrap()).collect();
             assert_eq!(is_live, [false, false, true, true]);
             let files_with_dead_bytes: Vec<u64> = index.dead_bytes_by_file().into_keys().collect();
             assert_eq!(files_with_dead_bytes, [1, 2], "their room comes back");
         }
 
-        let replica = index();
-        apply(&replica, &log[..1]);
-        replica
+        let replica_index = new_index();
+        apply(&replica_index, &log[..1]);
+        replica_index
             .skip_dropped_run(SHARD, &DroppedRun::new(&log[1].header, Timestamp(0)), location(&log[1]))
             .unwrap();
-        assert_eq!(rows(&replica).len(), 3, "the replica skipped the deletion");
-        apply(&replica, &log[2..]);
-        assert_eq!(rows(&replica), expected);
+        assert_eq!(stored_rows(&replica_index).len(), 3, "the replica skipped the deletion");
+        apply(&replica_index, &log[2..]);
+        assert_eq!(stored_rows(&replica_index), expected_rows);
     }
 }

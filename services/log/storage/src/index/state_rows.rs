@@ -10,7 +10,7 @@ use meridian_types::{Seq, ShardId};
 
 use super::keys::{self, Family};
 use super::rows::find_locations_row;
-use super::{Batch, Direction, IndexError, KeyRange, KeyValue, RowError};
+use super::{Direction, IndexError, KeyRange, KeyValue, KvBatch, RowError};
 use crate::FrameLocation;
 use crate::state_row::StateRow;
 
@@ -19,13 +19,14 @@ pub(super) const SEQ_BYTES: usize = 8;
 /// Number of rows scanned at a time during a purge.
 const PURGE_BATCH_ROWS: usize = 1024;
 
-/// The state rows written by the frames being applied, by key, each with the seq of its last frame and its value.
+/// The state rows that the frames being applied write. Maps each key to the seq of the last frame that wrote it, and
+/// its value.
 #[derive(Default)]
 pub(super) struct StateRowUpdates {
     rows: BTreeMap<Bytes, (Seq, Bytes)>,
-    /// Bytes of overwritten rows, by the frame that wrote them.
+    /// The bytes of state rows that have been overwritten, keyed by the seq of the frame that first wrote them.
     overwritten_bytes: BTreeMap<Seq, u64>,
-    /// Rows written by frames up to this seq are purged.
+    /// State rows that were last written by a frame at or before this seq are deleted.
     purge_through: Seq,
 }
 
@@ -51,7 +52,7 @@ impl StateRowUpdates {
         kv: &dyn KeyValue,
         shard: ShardId,
         (first_seq, locations): (Seq, &[FrameLocation]),
-        batch: &mut Batch,
+        batch: &mut KvBatch,
     ) -> Result<BTreeMap<u64, u64>, IndexError> {
         let Self { mut rows, mut overwritten_bytes, purge_through } = self;
         if purge_through > Seq::ZERO {
@@ -74,9 +75,9 @@ impl StateRowUpdates {
         }
         let mut dead_bytes = BTreeMap::new();
         for (seq, bytes) in overwritten_bytes {
-            let run_location =
+            let location_if_new =
                 seq.0.checked_sub(first_seq.0).and_then(|index| locations.get(usize::try_from(index).ok()?));
-            let location = match run_location {
+            let location = match location_if_new {
                 Some(location) => Some(*location),
                 None => find_locations_row(kv, shard, seq)?.and_then(|(first_seq, row)| {
                     row.locations.get(usize::try_from(seq.0 - first_seq.0).ok()?).copied()
@@ -96,7 +97,7 @@ fn purge(
     shard: ShardId,
     through_seq: Seq,
     new_rows: &BTreeMap<Bytes, (Seq, Bytes)>,
-    (overwritten, batch): (&mut BTreeMap<Seq, u64>, &mut Batch),
+    (overwritten, batch): (&mut BTreeMap<Seq, u64>, &mut KvBatch),
 ) -> Result<(), IndexError> {
     let prefix = row_key(shard, &[]);
     let mut range = KeyRange::prefix(&prefix);
@@ -121,7 +122,7 @@ pub(super) fn row_key(shard: ShardId, key: &[u8]) -> Vec<u8> {
     keys::cursor(keys::STATE_ROW_KIND, &[&keys::shard(shard)[..], key].concat())
 }
 
-/// Splits a stored value into the writer's seq and the row's value.
+/// Splits a stored state row into the seq of the frame that wrote it, and its value.
 pub(super) fn split_value<'a>(full_key: &[u8], value: &'a [u8]) -> Result<(Seq, &'a [u8]), IndexError> {
     let (seq, value) = value.split_first_chunk::<SEQ_BYTES>().ok_or_else(|| IndexError::InvalidRow {
         family: Family::Cursors,

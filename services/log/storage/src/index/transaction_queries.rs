@@ -3,11 +3,11 @@
 use meridian_types::{Lane, Offset, ProducerId};
 
 use super::keys;
-use super::rows::{Row, read_rows};
+use super::rows::{IndexRow, read_rows};
 use super::transactions::{
-    AbortedRow, OpenTransaction, OpenTransactionsRow, TransactionStatuses, read_open_row,
+    AbortedTransactionRow, OpenTransaction, OpenTransactionsRow, TransactionStatuses, read_open_transactions,
 };
-use super::{Batch, Direction, Index, IndexError, KeyRange};
+use super::{Direction, Index, IndexError, KeyRange, KvBatch};
 
 /// Number of aborted-transaction rows read per scan.
 const SCAN_BATCH_ROWS: usize = 64;
@@ -25,7 +25,7 @@ impl Index {
     ) -> Result<TransactionStatuses, IndexError> {
         // Read open transactions first, so that one which ends concurrently appears in both lists instead of neither.
         let mut statuses = TransactionStatuses {
-            open_transactions: read_open_row(&*self.kv, lane)?.open_transactions,
+            open_transactions: read_open_transactions(&*self.kv, lane)?.open_transactions,
             aborted_transactions: Vec::new(),
         };
         let mut range = KeyRange::prefix_from(
@@ -33,7 +33,7 @@ impl Index {
             &keys::aborted_transaction(lane, from, ProducerId(0)),
         );
         loop {
-            let rows = self.scan_rows::<AbortedRow, _>(
+            let rows = self.scan_rows::<AbortedTransactionRow, _>(
                 &range,
                 Direction::Forward,
                 SCAN_BATCH_ROWS,
@@ -61,7 +61,7 @@ impl Index {
         if !self.has_transactions() {
             return Ok(None);
         }
-        Ok(read_open_row(&*self.kv, lane)?.open_transactions.first().map(|open| open.first_offset))
+        Ok(read_open_transactions(&*self.kv, lane)?.open_transactions.first().map(|open| open.first_offset))
     }
 
     /// The open transactions of all lanes.
@@ -80,18 +80,18 @@ impl Index {
             .collect())
     }
 
-    /// Marks the lane's open transactions as unknown when this replica skips frames at `offset`, because the skipped
-    /// frames may have had their end markers.
+    /// Records the outcome of the lane's open transactions as unknown. Called when this replica skips deleted frames at
+    /// `offset`, because those frames may have held the commit or abort markers.
     pub(super) fn mark_open_as_unknown(
         &self,
         lane: Lane,
         offset: Offset,
-        batch: &mut Batch,
+        batch: &mut KvBatch,
     ) -> Result<(), IndexError> {
         if self.first_open_offset(lane)?.is_none() {
             return Ok(());
         }
-        let mut row = read_open_row(&*self.kv, lane)?;
+        let mut row = read_open_transactions(&*self.kv, lane)?;
         while !row.open_transactions.is_empty() {
             row.abort(0, (lane, offset), true, batch);
         }
@@ -104,7 +104,7 @@ impl Index {
         &self,
         lane: Lane,
         (start, end): (Offset, Offset),
-        batch: &mut Batch,
+        batch: &mut KvBatch,
     ) -> Result<(), IndexError> {
         if !self.has_transactions() {
             return Ok(());
@@ -114,11 +114,11 @@ impl Index {
             end_key: Some(keys::aborted_transaction(lane, start, ProducerId(0))),
         };
         for (key, _) in
-            read_rows::<AbortedRow, _>(&*self.kv, &range, Direction::Forward, usize::MAX, |key| {
+            read_rows::<AbortedTransactionRow, _>(&*self.kv, &range, Direction::Forward, usize::MAX, |key| {
                 Ok(key.to_vec())
             })?
         {
-            batch.delete(AbortedRow::FAMILY, key);
+            batch.delete(AbortedTransactionRow::FAMILY, key);
         }
         if start == end {
             batch.delete(OpenTransactionsRow::FAMILY, keys::open_transactions(lane));
@@ -138,7 +138,7 @@ mod tests {
     use super::super::{Family, MemoryKeyValue};
     use super::*;
 
-    fn index() -> Index {
+    fn new_index() -> Index {
         let index = Index::open(Arc::new(MemoryKeyValue::default())).unwrap();
         index.upgrade_format(keys::LATEST_FORMAT).unwrap();
         index
@@ -146,7 +146,7 @@ mod tests {
 
     /// Applies `steps` at consecutive offsets, starting at `from`.
     fn apply(index: &Index, from: u64, steps: &[TransactionStep]) {
-        let (mut updates, mut batch) = (TransactionUpdates::default(), Batch::default());
+        let (mut updates, mut batch) = (TransactionUpdates::default(), KvBatch::default());
         for (offset, step) in (from..).zip(steps) {
             updates
                 .add(&*index.kv, (Lane::default(), Offset(offset), Hlc(offset)), *step, &mut batch)
@@ -160,8 +160,8 @@ mod tests {
         TransactionStep::Events(ProducerId(producer), ProducerEpoch(0))
     }
 
-    fn end_step(producer: i64, number: i32, is_committed: bool) -> TransactionStep {
-        TransactionStep::End { producer: ProducerId(producer), number, is_committed }
+    fn end_step(producer: i64, transaction_number: i32, is_committed: bool) -> TransactionStep {
+        TransactionStep::End { producer: ProducerId(producer), transaction_number, is_committed }
     }
 
     fn status(index: &Index, producer: i64, offset: u64) -> TransactionStatus {
@@ -177,19 +177,19 @@ mod tests {
             inputs in prop::collection::vec((0_i64..4, prop::option::of(prop::bool::weighted(0.2))), 1..400),
             run in 1_usize..50,
         ) {
-            let step = |(number, (producer, outcome)): (i32, &(i64, Option<bool>))| {
+            let to_step = |(number, (producer, outcome)): (i32, &(i64, Option<bool>))| {
                 outcome.map_or(events_step(*producer), |is_committed| end_step(*producer, number, is_committed))
             };
-            let (steps, index): (Vec<_>, _) = ((1..).zip(&inputs).map(step).collect(), index());
+            let (steps, index): (Vec<_>, _) = ((1..).zip(&inputs).map(to_step).collect(), new_index());
             (0..).step_by(run).zip(steps.chunks(run)).for_each(|(from, steps)| apply(&index, from, steps));
-            let all = index.transaction_statuses(Lane::default(), Offset(0), Offset(inputs.len() as u64)).unwrap();
+            let all_statuses = index.transaction_statuses(Lane::default(), Offset(0), Offset(inputs.len() as u64)).unwrap();
             let mut first_open_offset = None;
             for (offset, (producer, _)) in inputs.iter().enumerate().filter(|(_, (_, outcome))| outcome.is_none()) {
-                let marker = inputs[offset..].iter().find_map(|(owner, outcome)| outcome.filter(|_| owner == producer));
-                let expected = marker.map_or(TransactionStatus::Open, |committed| if committed { TransactionStatus::Committed } else { TransactionStatus::Aborted });
-                prop_assert_eq!(status(&index, *producer, offset as u64), expected);
-                prop_assert_eq!(all.status(ProducerId(*producer), Offset(offset as u64)), expected);
-                first_open_offset = first_open_offset.or(marker.is_none().then_some(Offset(offset as u64)));
+                let next_marker = inputs[offset..].iter().find_map(|(owner, outcome)| outcome.filter(|_| owner == producer));
+                let expected_status = next_marker.map_or(TransactionStatus::Open, |committed| if committed { TransactionStatus::Committed } else { TransactionStatus::Aborted });
+                prop_assert_eq!(status(&index, *producer, offset as u64), expected_status);
+                prop_assert_eq!(all_statuses.status(ProducerId(*producer), Offset(offset as u64)), expected_status);
+                first_open_offset = first_open_offset.or(next_marker.is_none().then_some(Offset(offset as u64)));
             }
             prop_assert_eq!(index.first_open_offset(Lane::default()).unwrap(), first_open_offset);
         }
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn duplicate_marker_does_not_end_next_transaction() {
-        let index = index();
+        let index = new_index();
         apply(&index, 0, &[events_step(1), end_step(1, 1, true), events_step(1), end_step(1, 1, true)]);
         assert_eq!(
             [status(&index, 1, 0), status(&index, 1, 2)],
@@ -212,8 +212,8 @@ mod tests {
     }
 
     #[test]
-    fn transaction_open_at_gap_stays_unknown() {
-        let (index, mut batch) = (index(), Batch::default());
+    fn transaction_open_at_gap_has_unknown_outcome() {
+        let (index, mut batch) = (new_index(), KvBatch::default());
         apply(&index, 0, &[events_step(1), events_step(2)]);
         assert_eq!(index.open_transactions().unwrap().len(), 2);
         index.mark_open_as_unknown(Lane::default(), Offset(2), &mut batch).unwrap();
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn fully_trimmed_lane_leaves_no_rows() {
-        let (index, mut batch) = (index(), Batch::default());
+        let (index, mut batch) = (new_index(), KvBatch::default());
         apply(&index, 0, &[events_step(1), end_step(1, 1, false), events_step(2)]);
         index.trim_transactions(Lane::default(), (Offset(3), Offset(3)), &mut batch).unwrap();
         index.kv.write(batch).unwrap();
@@ -237,27 +237,33 @@ mod tests {
     /// Pins the on-disk encoding of transaction rows.
     #[test]
     fn transaction_row_encoding_is_stable() {
-        let open = OpenTransaction {
+        let open_transaction = OpenTransaction {
             producer: ProducerId(1),
             epoch: ProducerEpoch(2),
             first_offset: Offset(3),
             started_at: Hlc(4),
         };
-        let number = |number: u64| number.to_le_bytes().to_vec();
-        let row =
-            OpenTransactionsRow { open_transactions: vec![open], recent_markers: vec![(ProducerId(5), 6)] };
-        let bytes = [
+        let le_bytes = |le_bytes: u64| le_bytes.to_le_bytes().to_vec();
+        let row = OpenTransactionsRow {
+            open_transactions: vec![open_transaction],
+            recent_markers: vec![(ProducerId(5), 6)],
+        };
+        let expected_bytes = [
             vec![1, 1, 0, 0, 0],
-            number(1),
+            le_bytes(1),
             vec![2, 0],
-            number(3),
-            number(4),
+            le_bytes(3),
+            le_bytes(4),
             vec![1],
-            number(5),
+            le_bytes(5),
             vec![6, 0, 0, 0],
         ];
-        assert_eq!(row.encode(), bytes.concat());
-        let row = AbortedRow { first_offset: Offset(7), stable_offset: Offset(8), is_unknown: true };
-        assert_eq!(row.encode(), [vec![1], number(7), number(8), vec![1]].concat());
+        assert_eq!(row.encode(), expected_bytes.concat());
+        let row = AbortedTransactionRow {
+            first_offset: Offset(7),
+            stable_offset: Offset(8),
+            is_outcome_unknown: true,
+        };
+        assert_eq!(row.encode(), [vec![1], le_bytes(7), le_bytes(8), vec![1]].concat());
     }
 }

@@ -9,8 +9,8 @@ use std::collections::btree_map::Entry;
 use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId};
 
 use super::keys::{self, Family};
-use super::rows::{FieldReader, Row, read_row};
-use super::{Batch, IndexError, KeyValue, RowError};
+use super::rows::{FieldReader, IndexRow, read_row};
+use super::{IndexError, KeyValue, KvBatch, RowError};
 
 /// Number of commit or abort markers remembered per lane, to detect duplicates.
 const MAX_RECENT_MARKERS: usize = 64;
@@ -24,7 +24,7 @@ pub enum TransactionStep {
     End {
         producer: ProducerId,
         /// The producer's transaction number. 0 ends whichever of its transactions is open.
-        number: i32,
+        transaction_number: i32,
         /// `false` if the transaction is aborted.
         is_committed: bool,
     },
@@ -66,12 +66,12 @@ pub(super) struct OpenTransactionsRow {
 
 /// A transaction that ended without a commit. The key holds its producer and end offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct AbortedRow {
+pub(super) struct AbortedTransactionRow {
     pub(super) first_offset: Offset,
-    /// The first offset of the oldest transaction still open when this one ended, or else its end offset. A scan for
-    /// aborted transactions stops once this passes its range.
+    /// The last stable offset when this transaction ended: the first offset of the oldest transaction still open, or
+    /// else this one's end offset. A scan for aborted transactions can stop once this offset is past the scanned range.
     pub(super) stable_offset: Offset,
-    pub(super) is_unknown: bool,
+    pub(super) is_outcome_unknown: bool,
 }
 
 impl OpenTransactionsRow {
@@ -80,15 +80,15 @@ impl OpenTransactionsRow {
         &mut self,
         index: usize,
         (lane, offset): (Lane, Offset),
-        is_unknown: bool,
-        batch: &mut Batch,
+        is_outcome_unknown: bool,
+        batch: &mut KvBatch,
     ) {
         let OpenTransaction { producer, first_offset, .. } = self.open_transactions.remove(index);
         let stable_offset = self.open_transactions.first().map_or(offset, |open| open.first_offset);
         batch.put(
-            AbortedRow::FAMILY,
+            AbortedTransactionRow::FAMILY,
             keys::aborted_transaction(lane, offset, producer),
-            AbortedRow { first_offset, stable_offset, is_unknown }.encode(),
+            AbortedTransactionRow { first_offset, stable_offset, is_outcome_unknown }.encode(),
         );
     }
 }
@@ -104,18 +104,18 @@ impl TransactionUpdates {
         kv: &dyn KeyValue,
         (lane, offset, started_at): (Lane, Offset, Hlc),
         step: TransactionStep,
-        batch: &mut Batch,
+        batch: &mut KvBatch,
     ) -> Result<(), IndexError> {
         let row = match self.0.entry(lane) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(vacant) => vacant.insert(read_open_row(kv, lane)?),
+            Entry::Vacant(vacant) => vacant.insert(read_open_transactions(kv, lane)?),
         };
-        let index = |row: &OpenTransactionsRow, producer| {
+        let find_open_transaction = |row: &OpenTransactionsRow, producer| {
             row.open_transactions.iter().position(|open| open.producer == producer)
         };
         match step {
             TransactionStep::Events(producer, epoch) => {
-                if index(row, producer).is_none() {
+                if find_open_transaction(row, producer).is_none() {
                     row.open_transactions.push(OpenTransaction {
                         producer,
                         epoch,
@@ -124,16 +124,20 @@ impl TransactionUpdates {
                     });
                 }
             }
-            TransactionStep::End { producer, number, .. }
-                if row.recent_markers.contains(&(producer, number)) => {}
-            TransactionStep::End { producer, number, is_committed } => {
-                if number != 0 {
-                    row.recent_markers.push((producer, number));
+            TransactionStep::End { producer, transaction_number, .. }
+                if row.recent_markers.contains(&(producer, transaction_number)) => {}
+            TransactionStep::End { producer, transaction_number, is_committed } => {
+                if transaction_number != 0 {
+                    row.recent_markers.push((producer, transaction_number));
                     row.recent_markers.drain(..row.recent_markers.len().saturating_sub(MAX_RECENT_MARKERS));
                 }
-                match index(row, producer) {
-                    Some(index) if is_committed => drop(row.open_transactions.remove(index)),
-                    Some(index) => row.abort(index, (lane, offset), false, batch),
+                match find_open_transaction(row, producer) {
+                    Some(find_open_transaction) if is_committed => {
+                        drop(row.open_transactions.remove(find_open_transaction))
+                    }
+                    Some(find_open_transaction) => {
+                        row.abort(find_open_transaction, (lane, offset), false, batch)
+                    }
                     None => {}
                 }
             }
@@ -142,14 +146,17 @@ impl TransactionUpdates {
     }
 
     /// Adds the changed rows to `batch`.
-    pub fn write(self, batch: &mut Batch) {
+    pub fn write(self, batch: &mut KvBatch) {
         for (lane, row) in self.0 {
             batch.put(OpenTransactionsRow::FAMILY, keys::open_transactions(lane), row.encode());
         }
     }
 }
 
-pub(super) fn read_open_row(kv: &dyn KeyValue, lane: Lane) -> Result<OpenTransactionsRow, IndexError> {
+pub(super) fn read_open_transactions(
+    kv: &dyn KeyValue,
+    lane: Lane,
+) -> Result<OpenTransactionsRow, IndexError> {
     Ok(read_row(kv, &keys::open_transactions(lane))?.unwrap_or_default())
 }
 
@@ -158,17 +165,17 @@ pub(super) fn read_open_row(kv: &dyn KeyValue, lane: Lane) -> Result<OpenTransac
 pub struct TransactionStatuses {
     pub(super) open_transactions: Vec<OpenTransaction>,
     /// Producer, end offset and row of each aborted transaction.
-    pub(super) aborted_transactions: Vec<(ProducerId, Offset, AbortedRow)>,
+    pub(super) aborted_transactions: Vec<(ProducerId, Offset, AbortedTransactionRow)>,
 }
 
 impl TransactionStatuses {
     /// Returns the status of the producer's transactional batch at `base_offset`.
     pub fn status(&self, producer: ProducerId, base_offset: Offset) -> TransactionStatus {
-        let covers_batch = |(aborted_producer, end, row): &&(ProducerId, Offset, AbortedRow)| {
+        let covers_batch = |(aborted_producer, end, row): &&(ProducerId, Offset, AbortedTransactionRow)| {
             *aborted_producer == producer && (row.first_offset..*end).contains(&base_offset)
         };
         match self.aborted_transactions.iter().find(covers_batch) {
-            Some((.., row)) if row.is_unknown => TransactionStatus::Unknown,
+            Some((.., row)) if row.is_outcome_unknown => TransactionStatus::Unknown,
             Some(_) => TransactionStatus::Aborted,
             None if self
                 .open_transactions
@@ -182,7 +189,7 @@ impl TransactionStatuses {
     }
 }
 
-impl Row for OpenTransactionsRow {
+impl IndexRow for OpenTransactionsRow {
     const FAMILY: Family = Family::Cursors;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
@@ -218,20 +225,20 @@ impl Row for OpenTransactionsRow {
     }
 }
 
-impl Row for AbortedRow {
+impl IndexRow for AbortedTransactionRow {
     const FAMILY: Family = Family::Cursors;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.first_offset.0.to_le_bytes());
         out.extend_from_slice(&self.stable_offset.0.to_le_bytes());
-        out.push(self.is_unknown.into());
+        out.push(self.is_outcome_unknown.into());
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         Ok(Self {
             first_offset: Offset(fields.u64()?),
             stable_offset: Offset(fields.u64()?),
-            is_unknown: fields.u8()? != 0,
+            is_outcome_unknown: fields.u8()? != 0,
         })
     }
 }

@@ -8,15 +8,16 @@ use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
 use super::dead_bytes::DeadBytes;
 use super::keys::{self, COMPACTION_FORMAT, Family};
-use super::rows::{LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, Row, TimeRow};
+use super::rows::{IndexRow, LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, TimeRow};
 use super::typed::{lock_stripe, row_frames};
-use super::{AppliedMark, Batch, Direction, Index, IndexError, KeyRange, LaneState, ProducerState};
-use crate::checkpoint::DroppedEnd;
+use super::{AppliedMark, Direction, Index, IndexError, KeyRange, KvBatch, LaneState, ProducerState};
+use crate::checkpoint::DroppedRunEnd;
 use crate::{DroppedRun, FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameLocation};
 
 /// Maximum number of rows that one trim step processes.
 const TRIM_BATCH_ROWS: usize = 256;
-/// Frames at least this many seqs apart are updated separately, to avoid reading the rows between them.
+/// Frames at least this many seqs apart are updated in separate groups, to avoid reading the index entries of the
+/// frames between them.
 const MAX_GROUP_SEQ_GAP: u64 = 4096;
 
 /// The result of one trim step.
@@ -59,7 +60,7 @@ impl Index {
     /// # Errors
     /// Fails if the index cannot be written.
     pub fn remove_file(&self, file: u64) -> Result<(), IndexError> {
-        let mut batch = Batch::default();
+        let mut batch = KvBatch::default();
         batch.delete(Family::Cursors, keys::cursor(keys::DEAD_BYTES_KIND, &file.to_be_bytes()));
         self.dead_bytes.lock().remove(&file);
         Ok(self.kv.write(batch)?)
@@ -84,7 +85,7 @@ impl Index {
             TRIM_BATCH_ROWS,
             keys::parse_lane_scoped,
         )?;
-        let mut batch = Batch::default();
+        let mut batch = KvBatch::default();
         let mut trim_result = TrimResult { has_more: rows.len() == TRIM_BATCH_ROWS, ..TrimResult::default() };
         // Whether this step removes the lane's last remaining rows.
         let mut reached_lane_end = !trim_result.has_more;
@@ -95,8 +96,8 @@ impl Index {
                 .take_while(|frame| frame.next_offset() <= before_offset)
                 .collect();
             let Some(last_removed) = removed_frames.last() else {
-                // Advance the start over any gap before this row: those offsets were dropped before this replica could
-                // receive them.
+                // Move the lane's start past any gap before this index row. The offsets in the gap were deleted before
+                // this replica could receive them.
                 state.start = state.start.max(before_offset.min(first_offset));
                 (trim_result.has_more, reached_lane_end) = (false, false);
                 break;
@@ -133,10 +134,10 @@ impl Index {
         Ok(trim_result)
     }
 
-    pub(super) fn add_dead_bytes(&self, dead_bytes: BTreeMap<u64, u64>, now: Timestamp, batch: &mut Batch) {
-        let mut files = self.dead_bytes.lock();
+    pub(super) fn add_dead_bytes(&self, dead_bytes: BTreeMap<u64, u64>, now: Timestamp, batch: &mut KvBatch) {
+        let mut dead_bytes_by_file = self.dead_bytes.lock();
         for (file, bytes) in dead_bytes {
-            let entry = files.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_at: now });
+            let entry = dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_at: now });
             entry.bytes += bytes;
             batch.put(
                 Family::Cursors,
@@ -146,15 +147,15 @@ impl Index {
         }
     }
 
-    /// Deletes the lane's time index rows before `start`, except the last. Without that row, a lookup of an early time
-    /// would return a much later offset.
-    fn trim_times(&self, lane: Lane, start: Offset, batch: &mut Batch) -> Result<(), IndexError> {
+    /// Deletes the lane's time index entries before `start`, except the last one. Without that entry, a lookup of an
+    /// early time would return a much later offset.
+    fn trim_times(&self, lane: Lane, start: Offset, batch: &mut KvBatch) -> Result<(), IndexError> {
         let range = KeyRange::prefix(&keys::lane(lane));
-        let limit = TRIM_BATCH_ROWS * MAX_FRAMES_PER_ROW;
-        let times =
-            self.scan_rows::<TimeRow, _>(&range, Direction::Forward, limit, keys::parse_lane_scoped)?;
-        let rows_before_start = times.iter().take_while(|(_, TimeRow(offset))| *offset < start).count();
-        for ((_, time), _) in &times[..rows_before_start.saturating_sub(1)] {
+        let scan_limit = TRIM_BATCH_ROWS * MAX_FRAMES_PER_ROW;
+        let time_rows =
+            self.scan_rows::<TimeRow, _>(&range, Direction::Forward, scan_limit, keys::parse_lane_scoped)?;
+        let rows_before_start = time_rows.iter().take_while(|(_, TimeRow(offset))| *offset < start).count();
+        for ((_, time), _) in &time_rows[..rows_before_start.saturating_sub(1)] {
             batch.delete(TimeRow::FAMILY, keys::time(lane, Timestamp(*time)));
         }
         Ok(())
@@ -173,28 +174,28 @@ impl Index {
     ) -> Result<(), IndexError> {
         self.upgrade_format(COMPACTION_FORMAT)?;
         let mut cache = self.apply_locks[lock_stripe(shard)].lock();
-        let mut batch = Batch::default();
+        let mut batch = KvBatch::default();
         // Each entry is (first seq, last seq, change); sorted by first seq below.
-        let mut changes: Vec<(Seq, Seq, FrameChange<'_>)> = Vec::new();
-        changes.extend(
+        let mut frame_changes: Vec<(Seq, Seq, FrameChange<'_>)> = Vec::new();
+        frame_changes.extend(
             result
                 .moved_frames
                 .iter()
                 .map(|moved| (moved.0.seq, moved.0.last_seq(), FrameChange::Moved(moved))),
         );
-        changes.extend(result.dropped_runs.iter().map(|(run, checkpoint_location)| {
+        frame_changes.extend(result.dropped_runs.iter().map(|(run, checkpoint_location)| {
             (run.first_seq(), run.last_seq(), FrameChange::Dropped(*checkpoint_location))
         }));
-        changes.sort_by_key(|(first, ..)| *first);
-        let mut offsets: BTreeMap<(Lane, Offset), OffsetsRow> = BTreeMap::new();
+        frame_changes.sort_by_key(|(first, ..)| *first);
+        let mut offsets_rows: BTreeMap<(Lane, Offset), OffsetsRow> = BTreeMap::new();
         // Bytes of checkpoints in other files that the new checkpoints supersede.
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
-        for group in
-            changes.chunk_by(|prev, next_change| next_change.0.0.saturating_sub(prev.1.0) < MAX_GROUP_SEQ_GAP)
+        for group in frame_changes
+            .chunk_by(|prev, next_change| next_change.0.0.saturating_sub(prev.1.0) < MAX_GROUP_SEQ_GAP)
         {
             let (Some(first), Some(last)) = (group.first(), group.last()) else { continue };
             let mut rows = self.load_locations(shard, first.0, last.1)?;
-            let old_keys: BTreeSet<Seq> = rows.row_keys.clone();
+            let old_row_keys: BTreeSet<Seq> = rows.row_keys.clone();
             for (first, last, change) in group {
                 match change {
                     FrameChange::Dropped(checkpoint_location) => {
@@ -218,17 +219,22 @@ impl Index {
                         };
                         *stored_location = *new_location;
                         if header.kind == FrameKind::Events {
-                            self.relocate_events_frame(header, *old_location, *new_location, &mut offsets)?;
+                            self.relocate_events_frame(
+                                header,
+                                *old_location,
+                                *new_location,
+                                &mut offsets_rows,
+                            )?;
                         }
                     }
                 }
             }
-            for seq in old_keys {
+            for seq in old_row_keys {
                 batch.delete(LocationsRow::FAMILY, keys::location(shard, seq));
             }
             rows.put(shard, &mut batch);
         }
-        for ((lane, first), row) in offsets {
+        for ((lane, first), row) in offsets_rows {
             batch.put(OffsetsRow::FAMILY, keys::offset(lane, first), row.encode());
         }
         self.add_dead_bytes(dead_bytes, now, &mut batch);
@@ -241,12 +247,12 @@ impl Index {
         header: &FrameHeader,
         old_location: FrameLocation,
         new_location: FrameLocation,
-        offsets: &mut BTreeMap<(Lane, Offset), OffsetsRow>,
+        offsets_rows: &mut BTreeMap<(Lane, Offset), OffsetsRow>,
     ) -> Result<(), IndexError> {
         let lane = header.lane();
         // A missing row means that the frame was trimmed in the meantime.
         let Some((first_offset, row)) = self.offsets_row(lane, header.base_offset)? else { return Ok(()) };
-        let row = offsets.entry((lane, first_offset)).or_insert(row);
+        let row = offsets_rows.entry((lane, first_offset)).or_insert(row);
         if let Some(frame) =
             row.frames.iter_mut().find(|frame| frame.seq == header.seq && frame.location == old_location)
         {
@@ -255,11 +261,11 @@ impl Index {
         Ok(())
     }
 
-    /// Advances a shard's log past frames that the replica it copies from has dropped, and returns how much data was
-    /// missed.
+    /// Advances a shard's log past a run of frames that the sending replica had already deleted. Returns how much data
+    /// this replica missed.
     ///
     /// # Errors
-    /// Fails if `run` does not start directly after the applied mark, or if the index cannot be read or written.
+    /// Fails if `run` does not start directly after the last applied frame, or if the index cannot be read or written.
     pub fn skip_dropped_run(
         &self,
         shard: ShardId,
@@ -268,11 +274,12 @@ impl Index {
     ) -> Result<SkipCounts, IndexError> {
         self.upgrade_format(COMPACTION_FORMAT)?;
         let mut cache = self.apply_locks[lock_stripe(shard)].lock();
-        let expected_seq = self.applied_mark(shard)?.map_or(Seq::ZERO, |mark| mark.seq).next();
+        let expected_seq =
+            self.applied_mark(shard)?.map_or(Seq::ZERO, |applied_mark| applied_mark.seq).next();
         if run.first_seq() != expected_seq {
             return Err(IndexError::OutOfOrder { shard, expected: expected_seq, got: run.first_seq() });
         }
-        let (mut batch, mut skip_counts) = (Batch::default(), SkipCounts::default());
+        let (mut batch, mut skip_counts) = (KvBatch::default(), SkipCounts::default());
         let row = LocationsRow { locations: vec![location], checkpoint_end: Some(run.last_seq()) };
         batch.put(LocationsRow::FAMILY, keys::location(shard, run.first_seq()), row.encode());
         for (stream, partition, dropped) in run.lanes() {
@@ -285,8 +292,8 @@ impl Index {
                 last_hlc: dropped.last_hlc,
                 last_timestamp: dropped.last_timestamp,
                 max_timestamp: Timestamp(0),
-                bytes: 0,
-                events: 0,
+                total_bytes: 0,
+                total_events: 0,
                 dropped_bytes: 0,
             };
             let mut state = self.lane(lane)?.unwrap_or(empty_state);
@@ -295,22 +302,26 @@ impl Index {
             }
             self.mark_open_as_unknown(lane, state.end, &mut batch)?;
             let events = dropped.end.0 - state.end.0;
-            // The source's byte count includes events that this replica already has, so prorate it.
-            let scaled_bytes = u128::from(dropped.bytes) * u128::from(events.min(dropped.events));
-            let bytes = u64::try_from(scaled_bytes / u128::from(dropped.events.max(1))).unwrap_or(u64::MAX);
+            // The checkpoint's byte count includes events that this replica already has, so scale it down to the
+            // missed events.
+            let scaled_bytes =
+                u128::from(dropped.payload_bytes) * u128::from(events.min(dropped.event_count));
+            let bytes =
+                u64::try_from(scaled_bytes / u128::from(dropped.event_count.max(1))).unwrap_or(u64::MAX);
             if dropped.last_timestamp > state.max_timestamp {
-                // Index the dropped events' highest timestamp, so that time lookups still find later events with
-                // earlier timestamps.
-                let key = keys::time(lane, dropped.last_timestamp);
-                batch.put(TimeRow::FAMILY, key, TimeRow(dropped.end).encode());
+                // Add the deleted events' highest timestamp to the time index. Otherwise a time lookup could miss a
+                // later event that has a lower timestamp.
+                let time_key = keys::time(lane, dropped.last_timestamp);
+                batch.put(TimeRow::FAMILY, time_key, TimeRow(dropped.end).encode());
                 state.max_timestamp = dropped.last_timestamp;
             }
             state.start = dropped.start.clamp(state.start, dropped.end);
             state.end = dropped.end;
             state.last_hlc = state.last_hlc.max(dropped.last_hlc);
-            state.events = state.events.saturating_add(events);
-            self.lane_changes().record_skipped(lane, state.bytes..state.bytes.saturating_add(bytes));
-            state.bytes = state.bytes.saturating_add(bytes);
+            state.total_events = state.total_events.saturating_add(events);
+            self.lane_changes()
+                .record_skipped(lane, state.total_bytes..state.total_bytes.saturating_add(bytes));
+            state.total_bytes = state.total_bytes.saturating_add(bytes);
             state.dropped_bytes = state.dropped_bytes.saturating_add(bytes);
             skip_counts.events += events;
             skip_counts.bytes += bytes;
@@ -322,9 +333,9 @@ impl Index {
             dropped.batches.iter().for_each(|batch| state.add(dropped.epoch, *batch));
             batch.put(ProducerState::FAMILY, keys::producer(lane, id), state.encode());
         }
-        let DroppedEnd { seq, log_epoch, hlc, chain_hash } = run.end();
-        let mark = AppliedMark { seq, log_epoch, hlc, chain_hash };
-        batch.put(AppliedMark::FAMILY, keys::shard(shard), mark.encode());
+        let DroppedRunEnd { seq, log_epoch, hlc, chain_hash } = run.end();
+        let applied_mark = AppliedMark { seq, log_epoch, hlc, chain_hash };
+        batch.put(AppliedMark::FAMILY, keys::shard(shard), applied_mark.encode());
         cache.clear();
         self.kv.write(batch)?;
         let lanes =
@@ -385,10 +396,10 @@ struct FrameLocations {
 }
 
 impl FrameLocations {
-    fn put(self, shard: ShardId, batch: &mut Batch) {
+    fn put(self, shard: ShardId, batch: &mut KvBatch) {
         let mut run: Vec<FrameLocation> = Vec::new();
         let mut first_seq = Seq::ZERO;
-        let mut flush_run = |first_seq: Seq, run: &mut Vec<FrameLocation>| {
+        let mut write_locations_row = |first_seq: Seq, run: &mut Vec<FrameLocation>| {
             if !run.is_empty() {
                 batch.put(
                     LocationsRow::FAMILY,
@@ -404,7 +415,7 @@ impl FrameLocations {
                 || run.len() == MAX_FRAMES_PER_ROW
                 || seq.0 != first_seq.0 + run.len() as u64
             {
-                flush_run(first_seq, &mut run);
+                write_locations_row(first_seq, &mut run);
                 first_seq = seq;
             }
             match checkpoint_end {
@@ -414,7 +425,7 @@ impl FrameLocations {
                 None => run.push(location),
             }
         }
-        flush_run(first_seq, &mut run);
+        write_locations_row(first_seq, &mut run);
         for (seq, row) in checkpoints {
             batch.put(LocationsRow::FAMILY, keys::location(shard, seq), row.encode());
         }

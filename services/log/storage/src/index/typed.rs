@@ -7,14 +7,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId, StreamId, TenantId, Timestamp};
 use parking_lot::Mutex;
 
-use super::apply::{ApplyRun, FrameEffects};
+use super::apply::{FrameApplier, FrameEffects};
 use super::changes::LaneChanges;
 use super::dead_bytes::{DeadBytes, DeadBytesByFile};
 use super::keys::{self, BASE_FORMAT, COMPACTION_FORMAT, FORMAT_KEY, Family, LATEST_FORMAT, StoredFormat};
 use super::row_cache::RowCache;
-use super::rows::{LaneRow, LocationsRow, OffsetsRow, Row, TimeRow, find_locations_row, read_row, read_rows};
+use super::rows::{
+    IndexRow, LaneRow, LocationsRow, OffsetsRow, TimeRow, find_locations_row, read_row, read_rows,
+};
 use super::{
-    AppliedMark, Batch, Direction, IndexError, KeyRange, KeyValue, KvError, LaneState, ProducerState,
+    AppliedMark, Direction, IndexError, KeyRange, KeyValue, KvBatch, KvError, LaneState, ProducerState,
     RowError, Usage,
 };
 use crate::{FrameHeader, FrameKind, FrameLocation};
@@ -30,15 +32,15 @@ const SCAN_BATCH_ROWS: usize = 16;
 /// All methods are synchronous and may block on disk I/O.
 pub struct Index {
     pub(super) kv: Arc<dyn KeyValue>,
-    /// Striped locks that serialise index updates per shard, because an update validates against the rows that it then
-    /// writes.
+    /// Striped locks that serialise the index updates of each shard, because an update first reads and validates the
+    /// entries that it then writes.
     pub(super) apply_locks: [Mutex<RowCache>; LOCK_STRIPES],
     /// Dead bytes in each volume file.
     pub(super) dead_bytes: Mutex<DeadBytesByFile>,
-    /// Each shard's applied mark as of the last flush. A crash never rolls the index back further.
+    /// Each shard's last applied frame as of the last index flush. A crash never rolls the index back further.
     durable_marks: Mutex<BTreeMap<ShardId, AppliedMark>>,
     /// The stored format number, and a lock held while upgrading it.
-    format: (AtomicU32, Mutex<()>),
+    format_version: (AtomicU32, Mutex<()>),
     lane_changes: LaneChanges,
 }
 
@@ -104,20 +106,21 @@ impl Index {
         }
         let dead_bytes = Mutex::new(DeadBytes::read_all(&*kv)?);
         let stored_format = kv.get(Family::Default, FORMAT_KEY)?.and_then(|value| value.try_into().ok());
-        let format =
+        let format_version =
             (AtomicU32::new(stored_format.map_or(BASE_FORMAT, u32::from_le_bytes)), Mutex::default());
         let (apply_locks, durable_marks, lane_changes) = Default::default();
-        let index = Self { kv, apply_locks, dead_bytes, durable_marks, format, lane_changes };
-        // Nothing has been written since opening, so every stored mark is durable.
+        let index = Self { kv, apply_locks, dead_bytes, durable_marks, format_version, lane_changes };
+        // Nothing has been written since opening, so each shard's stored applied position is already durable.
         *index.durable_marks.lock() = index.applied_marks()?.into_iter().collect();
         Ok(index)
     }
 
-    /// Applies consecutive committed, flushed frames of one shard and advances its applied mark, atomically.
+    /// Atomically adds consecutive frames of one shard to the index, and advances the shard's applied position. The
+    /// frames must be committed and flushed.
     ///
     /// # Errors
-    /// Rejects all frames if they do not start after the applied mark, break the hash chain, or include a batch that
-    /// does not start at its lane's end.
+    /// Rejects all frames if they do not directly follow the last applied frame, break the hash chain, or include a
+    /// batch that does not start at its lane's end.
     pub fn apply(&self, shard: ShardId, frames: &[FrameEffects]) -> Result<(), IndexError> {
         if frames.is_empty() {
             return Ok(());
@@ -129,7 +132,7 @@ impl Index {
             self.upgrade_format(LATEST_FORMAT)?;
         }
         let mut cache = self.apply_locks[lock_stripe(shard)].lock();
-        let mut run = ApplyRun::new(&*self.kv, &mut cache, shard)?;
+        let mut run = FrameApplier::new(&*self.kv, &mut cache, shard)?;
         for frame in frames {
             run.add_frame(frame)?;
         }
@@ -137,7 +140,7 @@ impl Index {
         let events = frames.iter().filter(|frame| frame.header.kind == FrameKind::Events);
         self.lane_changes.record_changed(shard, events.map(|frame| frame.header.lane()));
         let Some(last_frame) = frames.last().filter(|_| !dead_bytes.is_empty()) else { return Ok(()) };
-        let mut batch = Batch::default();
+        let mut batch = KvBatch::default();
         self.add_dead_bytes(dead_bytes, last_frame.header.hlc.time(), &mut batch);
         Ok(self.kv.write(batch)?)
     }
@@ -153,8 +156,8 @@ impl Index {
     ) -> Result<(), IndexError> {
         let _guard = self.apply_locks[lock_stripe(shard)].lock();
         let applied_seq = self.applied_mark(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
-        let mut locations = BTreeMap::new();
-        let mut offsets = BTreeMap::new();
+        let mut locations_rows = BTreeMap::new();
+        let mut offsets_rows = BTreeMap::new();
         for (header, location) in frames {
             let seq = header.seq;
             let not_applied_error = Err(IndexError::NotApplied { shard, seq });
@@ -163,19 +166,19 @@ impl Index {
             }
             let existing = self.locations_row(shard, seq)?.filter(|(_, row)| row.checkpoint_end.is_none());
             let Some((row_start, row)) = existing else { return not_applied_error };
-            let row = locations.entry(row_start).or_insert(row);
+            let row = locations_rows.entry(row_start).or_insert(row);
             let Some(existing) =
-                row_index(seq.0 - row_start.0).and_then(|index| row.locations.get_mut(index))
+                index_in_row(seq.0 - row_start.0).and_then(|index| row.locations.get_mut(index))
             else {
                 return not_applied_error;
             };
             *existing = *location;
             let (lane, base) = (header.lane(), header.base_offset);
-            // A trimmed frame no longer has an offsets row.
+            // A trimmed frame is no longer in the offset index.
             let is_retained = |state: LaneState| header.next_offset() > state.start;
             if header.kind == FrameKind::Events && self.lane(lane)?.is_none_or(is_retained) {
                 let Some((row_start, row)) = self.offsets_row(lane, base)? else { return not_applied_error };
-                let row = offsets.entry((lane, row_start)).or_insert(row);
+                let row = offsets_rows.entry((lane, row_start)).or_insert(row);
                 let existing = row_frames(lane, row_start, row).position(|frame| {
                     (frame.base_offset, frame.shard, frame.seq, frame.events)
                         == (base, shard, seq, header.events)
@@ -186,11 +189,11 @@ impl Index {
                 existing.location = *location;
             }
         }
-        let mut batch = Batch::default();
-        for (row_start, row) in locations {
+        let mut batch = KvBatch::default();
+        for (row_start, row) in locations_rows {
             batch.put(LocationsRow::FAMILY, keys::location(shard, row_start), row.encode());
         }
-        for ((lane, row_start), row) in offsets {
+        for ((lane, row_start), row) in offsets_rows {
             batch.put(OffsetsRow::FAMILY, keys::offset(lane, row_start), row.encode());
         }
         Ok(self.kv.write(batch)?)
@@ -201,19 +204,20 @@ impl Index {
         read_row(&*self.kv, &keys::shard(shard))
     }
 
-    /// Returns the shard's last durably applied mark. A crash recovers to this mark or a later one.
+    /// Returns the shard's last applied frame as of the last index flush. After a crash, the index has at least this
+    /// frame.
     pub fn durable_mark(&self, shard: ShardId) -> Option<AppliedMark> {
         self.durable_marks.lock().get(&shard).copied()
     }
 
-    /// Returns the applied marks of all shards, ordered by shard.
+    /// Returns the last applied frame of each shard, ordered by shard.
     pub fn applied_marks(&self) -> Result<Vec<(ShardId, AppliedMark)>, IndexError> {
         self.scan_rows(&KeyRange::all(), Direction::Forward, usize::MAX, keys::parse_shard)
     }
 
     pub fn location(&self, shard: ShardId, seq: Seq) -> Result<Option<FrameLocation>, IndexError> {
         let row = self.locations_row(shard, seq)?;
-        Ok(row.and_then(|(first_seq, row)| row.locations.get(row_index(seq.0 - first_seq.0)?).copied()))
+        Ok(row.and_then(|(first_seq, row)| row.locations.get(index_in_row(seq.0 - first_seq.0)?).copied()))
     }
 
     /// Returns the first and last seq of the dropped range that contains `seq`, and the location of its checkpoint.
@@ -287,7 +291,7 @@ impl Index {
     }
 
     /// Returns the frame that holds `offset`, or `None` if the offset is outside the lane's range.
-    pub fn locate(&self, lane: Lane, offset: Offset) -> Result<Option<IndexedFrame>, IndexError> {
+    pub fn find_frame(&self, lane: Lane, offset: Offset) -> Result<Option<IndexedFrame>, IndexError> {
         let Some((first_offset, row)) = self.offsets_row(lane, offset)? else { return Ok(None) };
         let contains_offset =
             |frame: &IndexedFrame| (frame.base_offset..frame.next_offset()).contains(&offset);
@@ -325,7 +329,7 @@ impl Index {
 
     /// Returns the base offset of the first batch with an event at or after `time`, like Kafka's `offsetsForTimes`, but
     /// never below the lane's start. `None` if there is no such batch yet.
-    pub fn offset_at(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, IndexError> {
+    pub fn offset_at_time(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, IndexError> {
         let range = KeyRange::prefix_from(&keys::lane(lane), &keys::time(lane, time));
         let rows = self.scan_rows::<TimeRow, _>(&range, Direction::Forward, 1, keys::parse_lane_scoped)?;
         let (Some((_, TimeRow(offset))), Some(state)) = (rows.first(), self.lane(lane)?) else {
@@ -364,7 +368,7 @@ impl Index {
 
     /// Stores a cursor position, which becomes durable at the next flush.
     pub fn put_cursor(&self, kind: CursorKind, name: &[u8], position: &[u8]) -> Result<(), IndexError> {
-        let mut batch = Batch::default();
+        let mut batch = KvBatch::default();
         batch.put(Family::Cursors, keys::cursor(kind as u8, name), position);
         Ok(self.kv.write(batch)?)
     }
@@ -376,7 +380,7 @@ impl Index {
 
     /// Makes all applied rows durable atomically, and blocks until done.
     pub fn flush(&self) -> Result<(), IndexError> {
-        // Read the applied marks before flushing, because a mark that advances during the flush may not become
+        // Read the applied positions before flushing, because frames that are applied during the flush may not become
         // durable.
         let applied_marks = self.applied_marks()?;
         self.kv.flush()?;
@@ -392,12 +396,12 @@ impl Index {
 
     /// Whether a batch of a transaction was ever applied.
     pub fn has_transactions(&self) -> bool {
-        self.format.0.load(Ordering::Acquire) >= LATEST_FORMAT
+        self.format_version.0.load(Ordering::Acquire) >= LATEST_FORMAT
     }
 
     /// Raises the stored format to at least `format`. Releases that lack this format can then no longer open the index.
     pub(super) fn upgrade_format(&self, format: u32) -> Result<(), IndexError> {
-        let (stored_format, format_lock) = &self.format;
+        let (stored_format, format_lock) = &self.format_version;
         if stored_format.load(Ordering::Acquire) < format {
             let _guard = format_lock.lock();
             if stored_format.load(Ordering::Acquire) < format {
@@ -433,7 +437,7 @@ impl Index {
         Ok(floor_row.map(|((_, first), row)| (Offset(first), row)))
     }
 
-    pub(super) fn scan_rows<R: Row, K>(
+    pub(super) fn scan_rows<R: IndexRow, K>(
         &self,
         range: &KeyRange,
         direction: Direction,
@@ -446,7 +450,7 @@ impl Index {
 
 /// Durably stores the format number.
 fn write_format(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
-    let mut batch = Batch::default();
+    let mut batch = KvBatch::default();
     batch.put(Family::Default, FORMAT_KEY, format.to_le_bytes());
     kv.write(batch)?;
     kv.flush()
@@ -473,7 +477,7 @@ pub(super) fn row_frames(
 }
 
 /// Converts a frame's distance from the row's first seq to an index.
-fn row_index(distance: u64) -> Option<usize> {
+fn index_in_row(distance: u64) -> Option<usize> {
     usize::try_from(distance).ok()
 }
 

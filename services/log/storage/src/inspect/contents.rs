@@ -9,23 +9,23 @@ use meridian_types::{Lane, LogEpoch, Offset, Seq, ShardId, TenantId};
 
 use crate::aligned::BLOCK_BYTES;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
-use crate::identity::Secret;
+use crate::identity::VolumeSecret;
 use crate::index::AppliedMark;
 use crate::location::FrameLocation;
-use crate::record::Record;
+use crate::record::VolumeRecord;
 use crate::volume::{ReleasedFiles, ScannedEntry, ScannedFile, ScannedRound};
 
 /// A summary of a volume's files, shards and lanes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeContents {
     /// The files, in ascending order.
-    pub files: Vec<FileContents>,
+    pub files: Vec<FileSummary>,
     /// Per-shard totals. Some include truncated frames; see [`ShardContents`].
     pub shards: BTreeMap<ShardId, ShardContents>,
     /// The stored offset range of each lane.
     pub lanes: BTreeMap<Lane, LaneContents>,
-    /// Frames that were corrupted in memory before being written: the CRC of the whole write matches, but the frame's
-    /// own does not.
+    /// Frames that were corrupted in memory before being written. The CRC of the whole disk write matches, but the
+    /// frame's own CRC does not.
     pub corrupt_frames: Vec<(ShardId, Seq, FrameLocation)>,
     /// Files that were deliberately removed after compaction, according to the newest file header.
     released_files: ReleasedFiles,
@@ -33,12 +33,12 @@ pub struct VolumeContents {
 
 /// A summary of one volume file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileContents {
+pub struct FileSummary {
     pub number: u64,
     /// The file's generation, which distinguishes reuses of a recycled file. `None` if nothing in the file is readable.
     pub generation: Option<u64>,
     /// File length.
-    pub bytes: u64,
+    pub size_bytes: u64,
     /// The file is shorter than its header states.
     pub is_truncated: bool,
     /// Byte position at which the file's written data ends.
@@ -46,9 +46,9 @@ pub struct FileContents {
     /// Numbers of the file's first and last write round.
     pub round_range: Option<(u64, u64)>,
     /// Number of frames.
-    pub frames: u64,
+    pub frame_count: u64,
     /// Number of volume records (node-local metadata entries).
-    pub records: u64,
+    pub record_count: u64,
 }
 
 /// A summary of one shard's frames in a volume.
@@ -59,15 +59,15 @@ pub struct ShardContents {
     /// Each epoch with its first seq, excluding truncated epochs.
     pub epochs: Vec<(LogEpoch, Seq)>,
     /// Number of stored frames, including truncated and rewritten ones.
-    pub frames: u64,
+    pub frame_count: u64,
     /// Total size of the stored frames.
     pub bytes: u64,
     /// Number of truncations.
-    pub truncations: u64,
+    pub truncation_count: u64,
     /// Number of frames rewritten by repair or compaction.
     pub moved_frames: u64,
-    /// Whether the frame at the applied mark has the chain hash that the index recorded. `None` if that frame was not
-    /// found.
+    /// Whether the shard's last applied frame has the chain hash that the index recorded. `None` if that frame was not
+    /// found in the volume.
     pub matches_index: Option<bool>,
     last_seq: Seq,
     /// Event frames that may still be truncated, each with its lane's previous end offset.
@@ -98,12 +98,12 @@ impl LaneContents {
 }
 
 impl VolumeContents {
-    /// Adds a file to the summary. `marks` holds each shard's applied mark.
+    /// Adds a file to the summary. `marks` holds each shard's last applied frame.
     pub fn add_file(
         &mut self,
         number: u64,
         bytes: &[u8],
-        secret: &Secret,
+        secret: &VolumeSecret,
         marks: &BTreeMap<ShardId, AppliedMark>,
     ) {
         let scanned_file = ScannedFile::parse(bytes, secret, number);
@@ -112,13 +112,13 @@ impl VolumeContents {
             self.released_files = header.released_files.clone();
         }
         let rounds = &scanned_file.rounds;
-        let mut file = FileContents {
+        let mut file = FileSummary {
             number,
             generation: header
                 .as_ref()
                 .map(|header| header.generation)
                 .or(rounds.first().map(|round| round.header.generation)),
-            bytes: bytes.len() as u64,
+            size_bytes: bytes.len() as u64,
             is_truncated: header.is_some_and(|header| header.len > bytes.len() as u64),
             used_bytes: rounds
                 .last()
@@ -127,22 +127,22 @@ impl VolumeContents {
             round_range: rounds
                 .first()
                 .zip(rounds.last())
-                .map(|(first, last)| (first.header.number, last.header.number)),
-            frames: 0,
-            records: 0,
+                .map(|(first, last)| (first.header.round_number, last.header.round_number)),
+            frame_count: 0,
+            record_count: 0,
         };
         for round in rounds {
             for entry in &round.entries {
                 match entry {
                     ScannedEntry::Frame { header, location, is_moved, .. } => {
-                        file.frames += 1;
+                        file.frame_count += 1;
                         self.add_frame(header, *location, *is_moved, marks.get(&header.shard_id()));
                         if round.is_intact && !payload_crc_matches(header, *location, bytes) {
                             self.corrupt_frames.push((header.shard_id(), header.seq, *location));
                         }
                     }
                     ScannedEntry::Record(record) => {
-                        file.records += 1;
+                        file.record_count += 1;
                         self.add_record(*record);
                     }
                 }
@@ -151,7 +151,8 @@ impl VolumeContents {
         self.files.push(file);
     }
 
-    /// Returns the missing files that held rounds `first..=last`. Empty if an existing file lost those rounds.
+    /// Returns the numbers of the missing files that held the write rounds `first..=last`. Empty if those rounds were
+    /// lost from a file that still exists.
     pub fn missing_files(&self, first: u64, last: u64) -> Vec<RangeInclusive<u64>> {
         let (mut next_file, mut missing_ranges) = (1, Vec::new());
         for file in &self.files {
@@ -159,7 +160,7 @@ impl VolumeContents {
             next_file = file.number.saturating_add(1);
             match file.round_range {
                 Some((begin, end)) if begin < first && last < end => return Vec::new(),
-                // Files missing before this one held earlier rounds.
+                // This file ends before the lost write rounds, so the files missing before it cannot have held them.
                 Some((_, end)) if end < first => missing_ranges.clear(),
                 Some((begin, _)) if last < begin => break,
                 _ => {}
@@ -177,26 +178,28 @@ impl VolumeContents {
     ) {
         let id = header.shard_id();
         let shard = self.shards.entry(id).or_default();
-        shard.frames += 1;
+        shard.frame_count += 1;
         shard.bytes += u64::from(location.len);
         if let Some(mark) = mark.filter(|mark| mark.seq == header.seq) {
             shard.matches_index = Some(mark.chain_hash == header.chain_hash);
         }
         if is_moved {
             shard.moved_frames += 1;
-            // Count a moved frame towards the shard's range, because its original file may be gone.
+            // Include a rewritten frame in the shard's seq range, because its original file may be gone.
             if shard.first_seq == Seq::ZERO || header.seq < shard.first_seq {
                 shard.first_seq = header.seq;
             }
             if header.kind == FrameKind::Events {
-                let contents = self.lanes.entry(header.lane()).or_insert(LaneContents::empty_at(header));
-                (contents.start, contents.end) =
-                    (contents.start.min(header.base_offset), contents.end.max(header.next_offset()));
+                let lane_contents = self.lanes.entry(header.lane()).or_insert(LaneContents::empty_at(header));
+                (lane_contents.start, lane_contents.end) = (
+                    lane_contents.start.min(header.base_offset),
+                    lane_contents.end.max(header.next_offset()),
+                );
             }
             return;
         }
         if header.seq <= shard.last_seq {
-            // A log goes backwards only through a truncation, whose record must have been damaged.
+            // Seqs go backwards only after a truncation. No truncation record was found, so it must have been damaged.
             self.truncate(id, header.seq);
         }
         let shard = self.shards.entry(id).or_default();
@@ -211,25 +214,25 @@ impl VolumeContents {
             return;
         }
         let lane = header.lane();
-        let contents = self.lanes.entry(lane).or_insert(LaneContents::empty_at(header));
+        let lane_contents = self.lanes.entry(lane).or_insert(LaneContents::empty_at(header));
         // Applied frames are committed and are never truncated.
         if mark.is_none_or(|mark| mark.seq < header.seq) {
-            shard.unapplied_frames.push_back((header.seq, lane, contents.end));
+            shard.unapplied_frames.push_back((header.seq, lane, lane_contents.end));
         }
-        contents.end = header.next_offset();
+        lane_contents.end = header.next_offset();
     }
 
-    fn add_record(&mut self, record: Record) {
+    fn add_record(&mut self, record: VolumeRecord) {
         match record {
-            Record::Truncation { shard, from } => {
-                self.shards.entry(shard).or_default().truncations += 1;
+            VolumeRecord::Truncation { shard, from } => {
+                self.shards.entry(shard).or_default().truncation_count += 1;
                 self.truncate(shard, from);
             }
-            Record::Applied { shard, through } => {
-                let tail = &mut self.shards.entry(shard).or_default().unapplied_frames;
-                while tail.pop_front_if(|(seq, _, _)| *seq <= through).is_some() {}
+            VolumeRecord::Applied { shard, through } => {
+                let unapplied_frames = &mut self.shards.entry(shard).or_default().unapplied_frames;
+                while unapplied_frames.pop_front_if(|(seq, _, _)| *seq <= through).is_some() {}
             }
-            Record::Promise(_) | Record::Moved { .. } | Record::Doubt { .. } => {}
+            VolumeRecord::Promise(_) | VolumeRecord::Moved { .. } | VolumeRecord::Doubt { .. } => {}
         }
     }
 

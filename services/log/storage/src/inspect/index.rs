@@ -8,7 +8,7 @@ use meridian_types::{Lane, ShardId};
 
 use crate::index::keys::{FORMAT_KEY, LATEST_FORMAT};
 use crate::index::{
-    AppliedMark, Batch, Direction, Family, Index, IndexError, KeyRange, KeyValue, KeyValuePair, KvError,
+    AppliedMark, Direction, Family, Index, IndexError, KeyRange, KeyValue, KeyValuePair, KvBatch, KvError,
     LaneState, RocksKeyValue,
 };
 use crate::volume::ReplayPoint;
@@ -18,8 +18,8 @@ use crate::volume::ReplayPoint;
 pub struct StoredIndex {
     /// The format number; `None` if there is no index.
     pub format: Option<u32>,
-    /// The applied mark of each shard.
-    pub marks: BTreeMap<ShardId, AppliedMark>,
+    /// The last applied frame of each shard.
+    pub applied_marks: BTreeMap<ShardId, AppliedMark>,
     pub lanes: BTreeMap<Lane, LaneState>,
     /// The point at which recovery starts; `None` to start at the first file.
     pub replay_point: Option<ReplayPoint>,
@@ -41,7 +41,7 @@ impl StoredIndex {
         let index = Index::open(Arc::new(read_only_store))?;
         Ok(Self {
             format: Some(format),
-            marks: index.applied_marks()?.into_iter().collect(),
+            applied_marks: index.applied_marks()?.into_iter().collect(),
             lanes: index.all_lanes()?.into_iter().collect(),
             replay_point: ReplayPoint::load(&index)?,
         })
@@ -52,7 +52,7 @@ impl StoredIndex {
 struct ReadOnlyKeyValue(RocksKeyValue);
 
 impl KeyValue for ReadOnlyKeyValue {
-    fn write(&self, _: Batch) -> Result<(), KvError> {
+    fn write(&self, _: KvBatch) -> Result<(), KvError> {
         Ok(())
     }
 

@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 use meridian_types::{Seq, ShardId};
 
-pub use contents::{FileContents, LaneContents, ShardContents, VolumeContents};
+pub use contents::{FileSummary, LaneContents, ShardContents, VolumeContents};
 pub use index::StoredIndex;
 pub use sealed_files::SealedFilesReport;
 
 use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 use crate::disk::{Disk, ReadOnlyDisk};
-use crate::identity::{DiskIdentity, Secret};
+use crate::identity::{DiskIdentity, VolumeSecret};
 use crate::volume::{Recovered, ScannedFile, VolumeError, file_name, file_number, survey};
 
 /// The result of reading a whole volume.
@@ -44,14 +44,15 @@ impl StoredVolume {
         on_progress: &dyn Fn(u64),
     ) -> Result<Self, VolumeError> {
         let secret = DiskIdentity::read(&**disk)?.secret;
-        let applied_seq = |shard: ShardId| index.marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
+        let applied_seq_of =
+            |shard: ShardId| index.applied_marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
         let run_survey = |replay_point| {
             let contents = RefCell::new(VolumeContents::default());
             let on_file = |file_no, bytes: &[u8]| {
-                contents.borrow_mut().add_file(file_no, bytes, &secret, &index.marks);
+                contents.borrow_mut().add_file(file_no, bytes, &secret, &index.applied_marks);
                 on_progress(bytes.len() as u64);
             };
-            let recovered = survey(disk, replay_point, &applied_seq, &on_file)?;
+            let recovered = survey(disk, replay_point, &applied_seq_of, &on_file)?;
             Ok::<_, VolumeError>((recovered, contents.into_inner()))
         };
         let (startup_recovery, contents) = run_survey(index.replay_point.as_ref())?;
@@ -77,10 +78,10 @@ pub fn list_files(disk: &ReadOnlyDisk) -> io::Result<Vec<u64>> {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn scan_file(disk: &ReadOnlyDisk, secret: &Secret, file_no: u64) -> io::Result<ScannedFile> {
+pub fn scan_file(disk: &ReadOnlyDisk, secret: &VolumeSecret, file_no: u64) -> io::Result<ScannedFile> {
     let file = disk.open(&file_name(file_no))?;
-    let len = file.len()?;
-    let mut bytes = AlignedBuf::zeroed((len - len % BLOCK_BYTES as u64) as usize);
+    let file_len = file.len()?;
+    let mut bytes = AlignedBuf::zeroed((file_len - file_len % BLOCK_BYTES as u64) as usize);
     file.read_at_uncached(bytes.bytes_mut(), 0)?;
     Ok(ScannedFile::parse(bytes.bytes(), secret, file_no))
 }

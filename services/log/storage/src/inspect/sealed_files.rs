@@ -19,16 +19,16 @@ use crate::volume::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SealedFilesReport {
     /// Number of files read.
-    pub files: usize,
+    pub file_count: usize,
     /// Total size of the files read.
-    pub bytes: u64,
+    pub total_bytes: u64,
     pub damage: Vec<Damage>,
     /// Ranges of files that are missing although they were never released.
     pub missing_files: Vec<RangeInclusive<u64>>,
 }
 
 /// The position after a file's last write round.
-struct RoundsEnd {
+struct WrittenDataEnd {
     file_number: u64,
     byte_offset: u64,
     next_round: u64,
@@ -40,14 +40,14 @@ impl SealedFilesReport {
     /// # Errors
     /// Fails if a file is unreadable or from a newer version.
     pub fn read(disk: &ReadOnlyDisk, on_progress: &dyn Fn(u64)) -> Result<Self, VolumeError> {
-        let list = || {
+        let list_file_numbers = || {
             let list_error =
                 |source| VolumeError::Io { action: "list", name: "the data directory".into(), source };
             list_files(disk).map_err(list_error)
         };
         let secret = DiskIdentity::read(disk)?.secret;
         let (mut report, mut prev_end) = (Self::default(), None);
-        let file_numbers = list()?;
+        let file_numbers = list_file_numbers()?;
         for number in &file_numbers {
             let name = file_name(*number);
             let scanned_file = match scan_file(disk, &secret, *number) {
@@ -65,7 +65,7 @@ impl SealedFilesReport {
             }
             // Report any write rounds missing between the previous file and this one, because a file is started only
             // after all earlier rounds are synced.
-            if let (Some(RoundsEnd { file_number, byte_offset, next_round }), Ok(header)) =
+            if let (Some(WrittenDataEnd { file_number, byte_offset, next_round }), Ok(header)) =
                 (prev_end.take(), &scanned_file.header)
                 && file_number + 1 == *number
             {
@@ -76,15 +76,15 @@ impl SealedFilesReport {
             }
             prev_end = report.check_file(*number, &scanned_file);
             let bytes = scanned_file.header.map_or(0, |header| header.len);
-            report.files += 1;
-            report.bytes += bytes;
+            report.file_count += 1;
+            report.total_bytes += bytes;
             on_progress(bytes);
         }
         // A file released during the scan may already have been reused, so ignore its damage.
-        let existing_files = list()?;
+        let existing_files = list_file_numbers()?;
         report.damage.retain(|damage| existing_files.contains(&damage.file));
-        // Read the released files last. A file is removed only after a newer header lists it, so this covers every
-        // file that was removed before the scan.
+        // Read the list of released files last. A file is removed only after a newer file header lists it as released,
+        // so the list then includes every file that was removed before the scan.
         let released_files = read_released_files(disk, &secret, &existing_files);
         let mut next_file = 1;
         for number in file_numbers {
@@ -94,21 +94,22 @@ impl SealedFilesReport {
         Ok(report)
     }
 
-    /// Records a file's damage and returns where its rounds end, or `None` if its round numbers are unknown.
-    fn check_file(&mut self, number: u64, scanned_file: &ScannedFile) -> Option<RoundsEnd> {
+    /// Records a file's damage, and returns the position after its last write round. `None` if the file's round numbers
+    /// are unknown.
+    fn check_file(&mut self, number: u64, scanned_file: &ScannedFile) -> Option<WrittenDataEnd> {
         let header = scanned_file.header.as_ref().ok();
         if header.is_none() {
             self.damage.push(Damage { file: number, byte_offset: 0, kind: DamageKind::FileHeader });
         }
-        let first_round = scanned_file.rounds.first().map(|round| round.header.number);
-        let mut end = RoundsEnd {
+        let first_round = scanned_file.rounds.first().map(|round| round.header.round_number);
+        let mut data_end = WrittenDataEnd {
             file_number: number,
             byte_offset: BLOCK_BYTES as u64,
             next_round: header.map(|header| header.first_round).or(first_round)?,
         };
         for round in &scanned_file.rounds {
             let header = &round.header;
-            self.record_lost_rounds(number, end.byte_offset, end.next_round, header.number);
+            self.record_lost_rounds(number, data_end.byte_offset, data_end.next_round, header.round_number);
             if !round.is_intact {
                 let damaged_frames = round.entries.iter().filter_map(|entry| match entry {
                     ScannedEntry::Frame { header, is_intact: false, .. } => {
@@ -117,19 +118,19 @@ impl SealedFilesReport {
                     _ => None,
                 });
                 let (frames, hidden) = (damaged_frames.collect(), round.unreadable_entries() > 0);
-                let kind = DamageKind::Round { number: header.number, frames, hidden };
+                let kind = DamageKind::Round { number: header.round_number, frames, hidden };
                 self.damage.push(Damage { file: number, byte_offset: header.byte_offset, kind });
             }
-            end = RoundsEnd {
+            data_end = WrittenDataEnd {
                 file_number: number,
                 byte_offset: round.end_byte(),
-                next_round: header.number + 1,
+                next_round: header.round_number + 1,
             };
         }
-        Some(end)
+        Some(data_end)
     }
 
-    /// Records the rounds `first..next` as lost, if there are any.
+    /// Records the write rounds numbered `first..next` as lost, unless that range is empty.
     fn record_lost_rounds(&mut self, file: u64, byte_offset: u64, first: u64, next: u64) {
         if first < next {
             self.damage.push(Damage {

@@ -94,8 +94,10 @@ pub enum ReadError {
     #[error("cannot read the frame at {0:?}: the file that contained it was freed to reclaim disk space")]
     Released(FrameLocation),
     /// The location holds a different frame, so the index is wrong.
-    #[error("the index is corrupt: it lists frame {shard}:{seq} at {location:?}, but that location contains \
-     frame {found_shard}:{found_seq}")]
+    #[error(
+        "the index is corrupt: it lists frame {shard}:{seq} at {location:?}, but that location contains \
+     frame {found_shard}:{found_seq}"
+    )]
     WrongFrame {
         location: FrameLocation,
         /// The requested shard.

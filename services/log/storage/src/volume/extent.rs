@@ -35,8 +35,8 @@ impl VolumeReader {
         if byte_offset < BLOCK_BYTES as u64 || end_byte > volume_file.synced_len() {
             return None;
         }
-        let len = usize::try_from(align_up(end_byte).checked_sub(byte_offset)?).ok()?;
-        let mut blocks = AlignedBuf::zeroed(len);
+        let read_len = usize::try_from(align_up(end_byte).checked_sub(byte_offset)?).ok()?;
+        let mut blocks = AlignedBuf::zeroed(read_len);
         volume_file.read_at_uncached(blocks.bytes_mut(), byte_offset).ok()?;
         Some(Bytes::from_owner(blocks))
     }
@@ -48,13 +48,13 @@ impl Extent {
     /// # Errors
     /// Same as [`VolumeReader::read`].
     pub fn read(&self, location: FrameLocation) -> Result<Frame, ReadError> {
-        match self.slice(location).map(Frame::parse) {
+        match self.frame_bytes_at(location).map(Frame::parse) {
             Some(Ok(frame)) => Ok(frame),
             _ => self.reader.read_uncached(location),
         }
     }
 
-    fn slice(&self, location: FrameLocation) -> Option<Bytes> {
+    fn frame_bytes_at(&self, location: FrameLocation) -> Option<Bytes> {
         let start_in_extent = location
             .byte_offset
             .checked_sub(self.byte_offset)

@@ -23,7 +23,7 @@ const MAX_OPEN_FILES: u64 = 128;
 
 /// The files of a volume, by number.
 pub(super) struct VolumeFiles {
-    by_number: RwLock<BTreeMap<u64, Arc<VolumeFile>>>,
+    files_by_number: RwLock<BTreeMap<u64, Arc<VolumeFile>>>,
     /// Files removed since this process started.
     removed_files: RwLock<BTreeSet<u64>>,
     cache: Arc<OpenFileCache>,
@@ -31,10 +31,11 @@ pub(super) struct VolumeFiles {
 
 impl VolumeFiles {
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
-        let max_open_files = (limit / FD_LIMIT_DIVISOR).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as usize;
+        let max_descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
+        let max_open_files =
+            (max_descriptors / FD_LIMIT_DIVISOR).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as usize;
         Self {
-            by_number: RwLock::default(),
+            files_by_number: RwLock::default(),
             removed_files: RwLock::default(),
             cache: Arc::new(OpenFileCache { disk, max_open_files, lru: Mutex::default() }),
         }
@@ -44,14 +45,14 @@ impl VolumeFiles {
     pub fn add(&self, number: u64, synced_len: u64) {
         let file =
             VolumeFile { number, synced_len: AtomicU64::new(synced_len), cache: Arc::clone(&self.cache) };
-        self.by_number.write().insert(number, Arc::new(file));
+        self.files_by_number.write().insert(number, Arc::new(file));
     }
 
-    /// Unregisters a released file; reads in progress complete. Returns whether it has no readers, and so can be
-    /// reused.
+    /// Unregisters a volume file that compaction has released. Reads in progress still complete. Returns `true` if the
+    /// file has no readers and can be reused.
     pub fn remove(&self, number: u64) -> bool {
         self.removed_files.write().insert(number);
-        let file = self.by_number.write().remove(&number);
+        let file = self.files_by_number.write().remove(&number);
         let has_no_readers = file.is_some_and(|file| Arc::into_inner(file).is_some());
         self.cache.lru.lock().retain(|(file_number, _)| *file_number != number);
         has_no_readers
@@ -64,21 +65,21 @@ impl VolumeFiles {
 
     /// Returns each file's number and synced length in ascending order. The last is the current file.
     pub fn synced_lengths(&self) -> Vec<(u64, u64)> {
-        self.by_number.read().values().map(|file| (file.number(), file.synced_len())).collect()
+        self.files_by_number.read().values().map(|file| (file.number(), file.synced_len())).collect()
     }
 
     pub fn get(&self, number: u64) -> Option<Arc<VolumeFile>> {
-        self.by_number.read().get(&number).cloned()
+        self.files_by_number.read().get(&number).cloned()
     }
 
     /// Returns the file that is being written.
     pub fn current_file(&self) -> Option<Arc<VolumeFile>> {
-        self.by_number.read().last_key_value().map(|(_, file)| Arc::clone(file))
+        self.files_by_number.read().last_key_value().map(|(_, file)| Arc::clone(file))
     }
 
     /// Returns the total synced length of all files.
     pub fn synced_bytes(&self) -> u64 {
-        self.by_number.read().values().map(|file| file.synced_len()).sum()
+        self.files_by_number.read().values().map(|file| file.synced_len()).sum()
     }
 
     /// Returns the cache of read handles, which also serves unregistered files.
@@ -104,16 +105,16 @@ impl VolumeFile {
         self.synced_len.load(Ordering::Acquire)
     }
 
-    pub fn set_synced_len(&self, end: u64) {
-        self.synced_len.store(end, Ordering::Release);
+    pub fn set_synced_len(&self, synced_len: u64) {
+        self.synced_len.store(synced_len, Ordering::Release);
     }
 
-    /// As [`DiskFile::read_at`].
+    /// Fills `buf` from `byte_offset` in the file. See [`DiskFile::read_at`].
     pub fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
         self.cache.get(self.number)?.read_at(buf, byte_offset)
     }
 
-    /// As [`DiskFile::read_at_uncached`].
+    /// Fills `buf` from `byte_offset`, bypassing the page cache. See [`DiskFile::read_at_uncached`].
     pub fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
         let file = self.cache.get(self.number)?;
         // An uncached read may open an extra descriptor.
@@ -138,10 +139,10 @@ impl OpenFileCache {
         let file = self.retry_on_fd_limit(|| self.disk.open(&file_name(number)))?;
         let mut lru = self.lru.lock();
         lru.push_back((number, Arc::clone(&file)));
-        let closed = if lru.len() > self.max_open_files { lru.pop_front() } else { None };
+        let evicted_file = if lru.len() > self.max_open_files { lru.pop_front() } else { None };
         // An evicted file stays open until its last reader drops it.
         drop(lru);
-        drop(closed);
+        drop(evicted_file);
         Ok(file)
     }
 
@@ -158,9 +159,9 @@ impl OpenFileCache {
     pub fn retry_on_fd_limit<T>(&self, mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match open() {
             Err(error) if is_out_of_descriptors(&error) => {
-                let closed = std::mem::take(&mut *self.lru.lock());
-                tracing::warn!(closed = closed.len(), %error, "too many open files; closed cached files to continue. Raise the open file limit");
-                drop(closed);
+                let evicted_files = std::mem::take(&mut *self.lru.lock());
+                tracing::warn!(closed = evicted_files.len(), %error, "too many open files; closed cached files to continue. Raise the open file limit");
+                drop(evicted_files);
                 open()
             }
             other => other,
@@ -202,12 +203,12 @@ mod tests {
 
     #[test]
     fn reads_more_files_than_fd_limit() {
-        for (max_open_files, limit) in [(4, 1000), (50, 4), (4, 1)] {
+        for (max_open_files, max_descriptors) in [(4, 1000), (50, 4), (4, 1)] {
             let disk = SimDisk::new(1);
             for number in 0..40u64 {
                 disk.create(&file_name(number)).unwrap().write_at(&number.to_le_bytes(), 0).unwrap();
             }
-            let fd_limit = Arc::new(FdLimit { open_count: AtomicUsize::new(0), limit });
+            let fd_limit = Arc::new(FdLimit { open_count: AtomicUsize::new(0), limit: max_descriptors });
             let disk = Arc::new(ObservedDisk::new(Arc::new(disk), fd_limit.clone()));
             let files = VolumeFiles::new(disk.clone());
             let files = VolumeFiles {
@@ -222,12 +223,12 @@ mod tests {
                 let mut buf = [0; 8];
                 files.get(number).unwrap().read_at(&mut buf, 0).unwrap();
                 assert_eq!(u64::from_le_bytes(buf), number);
-                assert!(fd_limit.open_count.load(Ordering::Relaxed) <= max_open_files.min(limit));
+                assert!(fd_limit.open_count.load(Ordering::Relaxed) <= max_open_files.min(max_descriptors));
             }
             // The most recently used files are still open.
             let open_files: Vec<u64> = files.cache.lru.lock().iter().map(|(number, _)| *number).collect();
             assert_eq!(open_files.last(), Some(&0));
-            assert!(max_open_files < 4 || limit < 4 || open_files.contains(&7), "{open_files:?}");
+            assert!(max_open_files < 4 || max_descriptors < 4 || open_files.contains(&7), "{open_files:?}");
         }
     }
 }

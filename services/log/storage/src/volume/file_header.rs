@@ -24,7 +24,7 @@
 use super::released::{ENCODED_RANGE_BYTES, MAX_RELEASED_RANGES, ReleasedFiles};
 use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 use crate::disk::DiskFile;
-use crate::identity::{DISK_FORMAT, Secret};
+use crate::identity::{DISK_FORMAT, VolumeSecret};
 
 /// Format version of headers that list released files.
 const RELEASED_FILES_FORMAT: u32 = 2;
@@ -39,18 +39,20 @@ const HEADER_COPIES: usize = 2;
 const FILE_MAGIC: &[u8; 8] = b"MRDNFILE";
 const HEADER_CRC_POSITION: usize = BLOCK_BYTES - 4;
 
-/// The header in the first one or two blocks of a volume file. It is synced before the file gets its name.
+/// The header in the first one or two blocks of a volume file. The header is synced before the file gets its final
+/// name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileHeader {
     /// The file number, as used in frame locations.
     pub number: u64,
-    /// Distinguishes reuses of the file; rounds of another generation are free space. Equal to `number`.
+    /// Distinguishes reuses of a recycled file: data written with another value counts as free space. Equal to
+    /// `number`.
     pub generation: u64,
     /// Number of the first write round in this file. All earlier rounds were synced before the file was created.
     pub first_round: u64,
     /// The file's length in bytes.
     pub len: u64,
-    /// The earlier files that have been released.
+    /// The earlier volume files that compaction has released for deletion or reuse.
     pub released_files: ReleasedFiles,
 }
 
@@ -65,7 +67,7 @@ pub enum FileHeaderError {
 
 impl FileHeader {
     /// Encodes all copies of the header.
-    pub fn to_blocks(&self, secret: &Secret) -> Vec<u8> {
+    pub fn to_blocks(&self, secret: &VolumeSecret) -> Vec<u8> {
         self.encode(secret).repeat(self.copy_count())
     }
 
@@ -82,30 +84,30 @@ impl FileHeader {
     ///
     /// # Errors
     /// See [`FileHeaderError`].
-    pub fn find(bytes: &[u8], secret: &Secret, number: u64) -> Result<Self, FileHeaderError> {
-        let mut copies =
+    pub fn find(bytes: &[u8], secret: &VolumeSecret, number: u64) -> Result<Self, FileHeaderError> {
+        let mut header_copies =
             bytes.chunks(BLOCK_BYTES).take(HEADER_COPIES).map(|block| Self::decode(block, secret));
-        let is_conclusive = |copy: &Result<Self, FileHeaderError>| match copy {
+        let is_match_or_newer = |copy: &Result<Self, FileHeaderError>| match copy {
             Ok(header) => header.number == number,
             Err(error) => *error != FileHeaderError::Damaged,
         };
-        copies.find(is_conclusive).unwrap_or(Err(FileHeaderError::Damaged))
+        header_copies.find(is_match_or_newer).unwrap_or(Err(FileHeaderError::Damaged))
     }
 
     /// Like [`FileHeader::find`], but reads from disk. `None` if no copy is readable.
-    pub(super) fn read(file: &dyn DiskFile, secret: &Secret, number: u64) -> Option<Self> {
+    pub(super) fn read(file: &dyn DiskFile, secret: &VolumeSecret, number: u64) -> Option<Self> {
         let mut blocks = AlignedBuf::zeroed(HEADER_COPIES * BLOCK_BYTES);
         file.read_at_uncached(blocks.bytes_mut(), 0).ok()?;
         Self::find(blocks.bytes(), secret, number).ok()
     }
 
     /// Encodes one copy of the header.
-    pub fn encode(&self, secret: &Secret) -> [u8; BLOCK_BYTES] {
+    pub fn encode(&self, secret: &VolumeSecret) -> [u8; BLOCK_BYTES] {
         let mut block = [0u8; BLOCK_BYTES];
         block[..8].copy_from_slice(FILE_MAGIC);
         let encoded_ranges = self.released_files.encode();
-        let format = if encoded_ranges.is_empty() { DISK_FORMAT } else { RELEASED_FILES_FORMAT };
-        block[8..12].copy_from_slice(&format.to_le_bytes());
+        let format_version = if encoded_ranges.is_empty() { DISK_FORMAT } else { RELEASED_FILES_FORMAT };
+        block[8..12].copy_from_slice(&format_version.to_le_bytes());
         block[48..52].copy_from_slice(&((encoded_ranges.len() / ENCODED_RANGE_BYTES) as u32).to_le_bytes());
         block[RELEASED_RANGES_POSITION..RELEASED_RANGES_POSITION + encoded_ranges.len()]
             .copy_from_slice(&encoded_ranges);
@@ -113,35 +115,35 @@ impl FileHeader {
         block[24..32].copy_from_slice(&self.generation.to_le_bytes());
         block[32..40].copy_from_slice(&self.first_round.to_le_bytes());
         block[40..48].copy_from_slice(&self.len.to_le_bytes());
-        let crc = crc(secret, &block[..HEADER_CRC_POSITION]);
+        let crc = header_crc(secret, &block[..HEADER_CRC_POSITION]);
         block[HEADER_CRC_POSITION..].copy_from_slice(&crc.to_le_bytes());
         block
     }
 
     /// Reads a header block.
-    pub fn decode(bytes: &[u8], secret: &Secret) -> Result<Self, FileHeaderError> {
+    pub fn decode(bytes: &[u8], secret: &VolumeSecret) -> Result<Self, FileHeaderError> {
         let block = bytes.first_chunk::<BLOCK_BYTES>().ok_or(FileHeaderError::Damaged)?;
-        let u64_at =
+        let read_u64_at =
             |offset: usize| block[offset..offset + 8].iter().rev().fold(0u64, |n, b| n << 8 | u64::from(*b));
-        let u32_at = |offset: usize| (u64_at(offset) & 0xffff_ffff) as u32;
+        let read_u32_at = |offset: usize| (read_u64_at(offset) & 0xffff_ffff) as u32;
         let stored_crc = u32::from_le_bytes([
             block[HEADER_CRC_POSITION],
             block[HEADER_CRC_POSITION + 1],
             block[HEADER_CRC_POSITION + 2],
             block[HEADER_CRC_POSITION + 3],
         ]);
-        if block[..8] != *FILE_MAGIC || crc(secret, &block[..HEADER_CRC_POSITION]) != stored_crc {
+        if block[..8] != *FILE_MAGIC || header_crc(secret, &block[..HEADER_CRC_POSITION]) != stored_crc {
             return Err(FileHeaderError::Damaged);
         }
-        match u32_at(8) {
+        match read_u32_at(8) {
             DISK_FORMAT | RELEASED_FILES_FORMAT => Ok(Self {
-                number: u64_at(16),
-                generation: u64_at(24),
-                first_round: u64_at(32),
-                len: u64_at(40),
+                number: read_u64_at(16),
+                generation: read_u64_at(24),
+                first_round: read_u64_at(32),
+                len: read_u64_at(40),
                 released_files: ReleasedFiles::decode(
                     &block[RELEASED_RANGES_POSITION..HEADER_CRC_POSITION],
-                    u32_at(48) as usize,
+                    read_u32_at(48) as usize,
                 )
                 .ok_or(FileHeaderError::Damaged)?,
             }),
@@ -150,7 +152,7 @@ impl FileHeader {
     }
 }
 
-fn crc(secret: &Secret, bytes: &[u8]) -> u32 {
+fn header_crc(secret: &VolumeSecret, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&secret.0), bytes)
 }
 

@@ -1,16 +1,16 @@
-//! A pool of spare volume files, zeroed in advance so that a round overwrites existing blocks and its sync changes no
-//! metadata.
+//! A pool of spare volume files, zeroed in advance so that later writes overwrite existing blocks and their fsync
+//! changes no file metadata.
 //!
 //! Zeroing saves 60 to 100 µs per sync (`fallocate` alone measured slower than a plain append). That matters for small
-//! rounds, but zeros cost as much disk bandwidth as data. Zeroing therefore pauses while rounds are large, unless the
-//! disk is slow on unwritten blocks ([`ZeroingBenefit`]). If no file is ready, one is only preallocated, so a round
-//! never waits for a whole file.
+//! writes, but zeros cost as much disk bandwidth as data. Zeroing therefore pauses while writes are large, unless the
+//! disk is slow on unwritten blocks ([`ZeroingBenefit`]). If no spare file is ready, a new one is only preallocated, so
+//! a write never waits for a whole file to be zeroed.
 //!
-//! Released files are already written, so they are recycled at the rate at which files fill, and the rest are deleted.
-//! Their old contents count as free space ([`FileHeader`](super::FileHeader)) and are erased soon, since they may hold
-//! deleted events.
+//! Files released by compaction need no zeroing. The pool recycles them at the rate at which files fill, and deletes
+//! the surplus. Their old contents count as free space ([`FileHeader`](super::FileHeader)) and are erased soon, since
+//! they may hold deleted events.
 //!
-//! A file from the pool is fully allocated and synced, and has no readers and no valid rounds.
+//! A file from the pool is fully allocated and synced, and has no readers and no valid data.
 
 use std::collections::VecDeque;
 use std::io;
@@ -40,7 +40,7 @@ const RECYCLED_SPACE_DIVISOR: u64 = 8;
 const ZERO_CHUNK_BYTES: u64 = 256 * 1024;
 /// Bytes zeroed between syncs, and per write when a caller is waiting for the file.
 const SYNC_INTERVAL_BYTES: u64 = 1024 * 1024;
-/// The next file should be ready while a quarter of a file is still unwritten.
+/// Zeroing aims to finish the next spare file while 1/4 of a volume file is still left to write.
 const READY_MARGIN_DIVISOR: u64 = 4;
 /// Size from which a round (one write and fsync) counts as large.
 const LARGE_ROUND_BYTES: u64 = 256 * 1024;
@@ -61,18 +61,18 @@ pub struct FilePool {
     /// Number of files filled since startup.
     filled_files: AtomicU64,
     filled_at_last_release: AtomicU64,
-    /// Serialises file creation; two at once would only double the shortfall on a full disk.
+    /// Serialises file creation, because creating two files at once would need twice the space on a nearly full disk.
     create_lock: Mutex<()>,
-    next_id: AtomicU64,
+    next_file_id: AtomicU64,
     disk_full: AtomicBool,
     last_round_large: AtomicBool,
     /// Bytes written to the volume since startup.
     written_bytes: AtomicU64,
     bytes_left_in_file: AtomicU64,
-    /// Whether the current file is believed to be prewritten.
+    /// Whether the current volume file is believed to have been written in advance, not merely preallocated.
     current_is_zeroed: AtomicBool,
     zeroing_benefit: Mutex<ZeroingBenefit>,
-    /// A caller is waiting for the file being zeroed, so pacing is off.
+    /// Whether a caller is waiting for the file being zeroed. Zeroing then runs at full speed.
     has_waiter: AtomicBool,
     stopped: AtomicBool,
 }
@@ -95,20 +95,20 @@ impl FilePool {
         reserve_bytes: u64,
         target_spare_files: usize,
     ) -> io::Result<Self> {
-        let mut ready = VecDeque::new();
+        let mut ready_files = VecDeque::new();
         let mut next_id = 0;
         for name in disk.list()? {
             let Some(name_suffix) = name.strip_prefix(SPARE_FILE_PREFIX) else { continue };
-            let number =
+            let spare_file_id =
                 name_suffix.trim_end_matches(PARTIAL_SUFFIX).trim_end_matches(RECYCLED_SUFFIX).parse::<u64>();
-            next_id = next_id.max(number.map_or(0, |n| n + 1));
+            next_id = next_id.max(spare_file_id.map_or(0, |n| n + 1));
             // A file loses its `.part` suffix only after a sync, so only the length needs checking: the configured
             // file size may have changed.
             if !name_suffix.ends_with(PARTIAL_SUFFIX)
                 && !name_suffix.ends_with(RECYCLED_SUFFIX)
                 && disk.open(&name)?.len()? == file_bytes
             {
-                ready.push_back(name);
+                ready_files.push_back(name);
             } else {
                 disk.remove(&name)?;
             }
@@ -119,14 +119,14 @@ impl FilePool {
             file_bytes,
             reserve,
             target_spare_files,
-            ready_files: Mutex::new(ready),
+            ready_files: Mutex::new(ready_files),
             recycle_limit: AtomicUsize::new(0),
             reused_files: AtomicU64::new(0),
             file_taken: Condvar::new(),
             filled_files: AtomicU64::new(0),
             filled_at_last_release: AtomicU64::new(0),
             create_lock: Mutex::new(()),
-            next_id: AtomicU64::new(next_id),
+            next_file_id: AtomicU64::new(next_id),
             disk_full: AtomicBool::new(false),
             last_round_large: AtomicBool::new(false),
             written_bytes: AtomicU64::new(0),
@@ -138,8 +138,8 @@ impl FilePool {
         })
     }
 
-    /// Creates files until the pool is full. With `duty_percent` below 100, writing is limited to that share of the
-    /// time and paced to demand, until [`FilePool::stop`].
+    /// Creates spare files until the pool is full or [`FilePool::stop`] is called. If `duty_percent` is below 100,
+    /// zeroing uses at most that share of the time and follows the volume's write rate.
     pub fn fill(&self, duty_percent: u32) -> Result<(), WriteError> {
         while self.ready_files.lock().len() < self.target_spare_files {
             match self.add_zeroed_file(duty_percent) {
@@ -150,7 +150,7 @@ impl FilePool {
         Ok(())
     }
 
-    /// Creates a zeroed file at full speed if the pool is empty. Used at startup, when no round is waiting.
+    /// Creates a zeroed file at full speed if the pool is empty. Used at startup, when no write is waiting.
     pub fn ensure_one_ready(&self) -> Result<(), WriteError> {
         if self.ready_files.lock().is_empty() { self.add_zeroed_file(100) } else { Ok(()) }
     }
@@ -170,14 +170,15 @@ impl FilePool {
                 Ok(name) => {
                     // Check now whether another file would fit, because no background zeroing is running to detect a
                     // full disk.
-                    let fits = self.reserve.leaves_room_for(self.file_bytes).map_err(WriteError::Fatal)?;
-                    self.disk_full.store(!fits, Ordering::Release);
+                    let next_file_fits =
+                        self.reserve.leaves_room_for(self.file_bytes).map_err(WriteError::Fatal)?;
+                    self.disk_full.store(!next_file_fits, Ordering::Release);
                     self.current_is_zeroed.store(false, Ordering::Relaxed);
                     return Ok(name);
                 }
                 Err(error) => {
-                    // Wake the background filler, which is waiting for a small write that cannot come while the disk
-                    // is full.
+                    // Resume the background zeroing thread. It pauses until the next small write, and a full disk
+                    // allows no writes.
                     self.last_round_large.store(false, Ordering::Relaxed);
                     return Err(error);
                 }
@@ -188,9 +189,9 @@ impl FilePool {
     /// Creates a file from the reserve for compaction on a full disk, if `min_spare_bytes` would remain. It keeps its
     /// `.part` suffix, so the next process deletes it instead of using it as a spare.
     pub fn borrow_from_reserve(&self, min_spare_bytes: u64) -> Result<String, WriteError> {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_file_id.fetch_add(1, Ordering::Relaxed);
         let partial_name = format!("{SPARE_FILE_PREFIX}{id:010}{PARTIAL_SUFFIX}");
-        let create = || {
+        let create_borrowed_file = || {
             let file = self.disk.create(&partial_name)?;
             match file.allocate(self.file_bytes) {
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
@@ -200,7 +201,7 @@ impl FilePool {
             }
             file.sync_data()
         };
-        match self.reserve.lend(self.file_bytes, min_spare_bytes, create) {
+        match self.reserve.lend_space(self.file_bytes, min_spare_bytes, create_borrowed_file) {
             Ok(()) => Ok(partial_name),
             Err(error) => {
                 let _ = self.disk.remove(&partial_name);
@@ -222,11 +223,11 @@ impl FilePool {
         self.filled_files.load(Ordering::Relaxed)
     }
 
-    /// Sets the recycle limit to the number of files filled since the last release, minus the spares that are zeroed in
-    /// advance anyway.
+    /// Limits recycling to the number of files filled since compaction last released files, minus `target_spare_files`.
     pub fn update_recycle_limit(&self) {
-        let filled = self.filled_count();
-        let newly_filled = filled - self.filled_at_last_release.swap(filled, Ordering::Relaxed);
+        let filled_file_count = self.filled_count();
+        let newly_filled =
+            filled_file_count - self.filled_at_last_release.swap(filled_file_count, Ordering::Relaxed);
         self.recycle_limit
             .store((newly_filled as usize).saturating_sub(self.target_spare_files), Ordering::Relaxed);
     }
@@ -243,7 +244,7 @@ impl FilePool {
     }
 
     fn should_recycle(&self, name: &str) -> io::Result<bool> {
-        let recycled_count = self.ready_files.lock().iter().filter(|name| has_leftovers(name)).count();
+        let recycled_count = self.ready_files.lock().iter().filter(|name| is_recycled_file(name)).count();
         if recycled_count >= self.recycle_limit.load(Ordering::Relaxed) {
             return Ok(false);
         }
@@ -253,7 +254,7 @@ impl FilePool {
     }
 
     fn reuse(&self, name: &str) -> io::Result<()> {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_file_id.fetch_add(1, Ordering::Relaxed);
         let spare_name = format!("{SPARE_FILE_PREFIX}{id:010}{RECYCLED_SUFFIX}");
         self.disk.rename(name, &spare_name)?;
         // Without this sync, a crash could leave the file under both its old and its next name.
@@ -266,11 +267,11 @@ impl FilePool {
     /// Deletes the recycled files, which may hold old events, when they are not needed soon.
     pub fn remove_recycled(&self) -> Result<(), WriteError> {
         self.recycle_limit.store(0, Ordering::Relaxed);
-        let mut ready = self.ready_files.lock();
+        let mut ready_files = self.ready_files.lock();
         let (recycled_files, zeroed_files): (VecDeque<String>, _) =
-            ready.drain(..).partition(|name| has_leftovers(name));
-        *ready = zeroed_files;
-        drop(ready);
+            ready_files.drain(..).partition(|name| is_recycled_file(name));
+        *ready_files = zeroed_files;
+        drop(ready_files);
         recycled_files.iter().try_for_each(|name| self.disk.remove(name)).map_err(WriteError::Fatal)
     }
 
@@ -279,12 +280,12 @@ impl FilePool {
         self.reused_files.load(Ordering::Relaxed)
     }
 
-    /// Returns the bytes of rounds written since startup.
+    /// Returns the bytes written to the volume since startup.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Records a write of `bytes` to a file that had `remaining_bytes` free before it.
+    /// Records a volume write of `bytes`. `remaining_bytes` is the space that the file had left before the write.
     pub fn record_round(&self, bytes: u64, elapsed: Duration, remaining_bytes: u64) {
         let is_large = bytes >= LARGE_ROUND_BYTES;
         if is_large {
@@ -311,11 +312,11 @@ impl FilePool {
 
     /// Waits up to `timeout` for the pool to fall below its target. Returns whether it is below.
     pub fn wait_until_below_target(&self, timeout: Duration) -> bool {
-        let mut ready = self.ready_files.lock();
-        if ready.len() >= self.target_spare_files {
-            self.file_taken.wait_for(&mut ready, timeout);
+        let mut ready_files = self.ready_files.lock();
+        if ready_files.len() >= self.target_spare_files {
+            self.file_taken.wait_for(&mut ready_files, timeout);
         }
-        ready.len() < self.target_spare_files
+        ready_files.len() < self.target_spare_files
     }
 
     pub fn reserve(&self) -> &Reserve {
@@ -345,7 +346,7 @@ impl FilePool {
 
     fn add_zeroed_file(&self, duty_percent: u32) -> Result<(), WriteError> {
         if duty_percent == 100 {
-            // Hurry the background filler, which may hold the lock while it waits for small rounds.
+            // Hurry the background zeroing thread, which may hold `create_lock` while it is paused by large writes.
             self.last_round_large.store(false, Ordering::Relaxed);
             self.has_waiter.store(true, Ordering::Relaxed);
         }
@@ -362,7 +363,7 @@ impl FilePool {
     }
 
     fn create_file(&self, method: Allocation) -> Result<String, WriteError> {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_file_id.fetch_add(1, Ordering::Relaxed);
         let name = format!("{SPARE_FILE_PREFIX}{id:010}");
         let partial_name = format!("{name}{PARTIAL_SUFFIX}");
         let result =
@@ -380,7 +381,7 @@ impl FilePool {
                         .available_bytes()
                         .is_ok_and(|remaining_bytes| remaining_bytes >= self.file_bytes)
                 {
-                    self.reserve.mark_quota();
+                    self.reserve.record_quota_detected();
                 }
                 // Delete the partial file to free its space.
                 let _ = self.disk.remove(&partial_name);
@@ -396,7 +397,7 @@ impl FilePool {
         if !self.reserve.leaves_room_for(self.file_bytes)? {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        // Clear the flag now, because paced zeroing can take seconds.
+        // Clear `disk_full` before zeroing, because rate-limited zeroing can take seconds.
         self.disk_full.store(false, Ordering::Release);
         let file = self.disk.create(name)?;
         match method {
@@ -454,15 +455,15 @@ impl FilePool {
         Ok(())
     }
 
-    /// Pauses zeroing while the volume's writes are large and would not benefit, then checks again that `missing_bytes`
-    /// fit.
+    /// Pauses while the volume's writes are too large to benefit from zeroing. Then checks that the disk still has
+    /// space for `missing_bytes`.
     fn wait_until_zeroing_pays(&self, missing_bytes: u64) -> io::Result<()> {
-        let is_worth_it =
+        let should_zero_now =
             || !self.last_round_large.load(Ordering::Relaxed) || self.zeroing_benefit.lock().is_worthwhile();
-        if is_worth_it() {
+        if should_zero_now() {
             return Ok(());
         }
-        while !is_worth_it() {
+        while !should_zero_now() {
             thread::sleep(POLL_INTERVAL);
         }
         // Other files may have used the space in the meantime.
@@ -475,7 +476,7 @@ impl FilePool {
 }
 
 /// Returns whether a spare file is recycled, and so may contain old events.
-pub(super) fn has_leftovers(name: &str) -> bool {
+pub(super) fn is_recycled_file(name: &str) -> bool {
     name.ends_with(RECYCLED_SUFFIX)
 }
 

@@ -57,13 +57,14 @@ mod tests {
     const FILE: u64 = 64 << 20;
     const CHUNK_BYTES: u64 = 256 << 10;
 
-    /// Simulates zeroing a file on a 1 GB/s disk while the volume is written at `rate`. Returns the seconds taken and
-    /// the fraction of disk time used.
-    fn simulate_zeroing(rate: f64, bytes_until_needed: u64) -> (f64, f64) {
+    /// Simulates zeroing a file on a 1 GB/s disk while the volume is written at `write_bytes_per_sec`. Returns the
+    /// seconds taken and the fraction of disk time used.
+    fn simulate_zeroing(write_bytes_per_sec: f64, bytes_until_needed: u64) -> (f64, f64) {
         let write_time = Duration::from_secs_f64(CHUNK_BYTES as f64 / 1e9);
         let (mut fill_rate, mut seconds, mut busy_secs) = (FillRate::default(), 0.0, 0.0);
         for chunk in 0..FILE / CHUNK_BYTES {
-            let bytes_until_needed = bytes_until_needed.saturating_sub((rate * seconds) as u64 + FILE / 4);
+            let bytes_until_needed =
+                bytes_until_needed.saturating_sub((write_bytes_per_sec * seconds) as u64 + FILE / 4);
             let pause = fill_rate.pause_after_chunk(
                 CHUNK_BYTES,
                 write_time,
@@ -72,7 +73,7 @@ mod tests {
                 50,
             );
             let elapsed = write_time + pause;
-            fill_rate.record((rate * elapsed.as_secs_f64()) as u64, elapsed);
+            fill_rate.record((write_bytes_per_sec * elapsed.as_secs_f64()) as u64, elapsed);
             seconds += elapsed.as_secs_f64();
             busy_secs += write_time.as_secs_f64();
         }

@@ -61,7 +61,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::identity::Secret;
+    use crate::identity::VolumeSecret;
     use crate::record::{Entry, Promise};
     use crate::round::{ROUND_HEADER_BYTES, RoundBuilder};
     use crate::{ChainHash, Frame, FrameKind};
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn distinguishes_payload_damage_from_other_damage() {
         let shard = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
-        let fields = FrameHeader {
+        let header_fields = FrameHeader {
             kind: FrameKind::Events,
             origin: shard.origin,
             shard: shard.no,
@@ -85,9 +85,10 @@ mod tests {
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
         };
-        let frame =
-            |payload| Entry::Frame(Frame::build(fields, ChainHash::GENESIS, Bytes::from_static(payload)));
-        let secret = Secret([7; 16]);
+        let frame = |payload| {
+            Entry::Frame(Frame::build(header_fields, ChainHash::GENESIS, Bytes::from_static(payload)))
+        };
+        let secret = VolumeSecret([7; 16]);
         let mut round = RoundBuilder::new(4096);
         round.push(&frame(b"one payload"));
         round.push(&Entry::Promise(Promise { shard, epoch: LeaderEpoch(2), boot: Boot(3) }));
@@ -95,17 +96,18 @@ mod tests {
         round.push(&frame(b""));
         let round_bytes = round.seal(&secret, 5, 6, 4096).to_vec();
         let header = RoundHeader::decode(&round_bytes, &secret, 5, 4096).unwrap();
-        let end = ROUND_HEADER_BYTES + header.body_len as usize;
+        let body_end = ROUND_HEADER_BYTES + header.body_len as usize;
         let seed = CrcSeed::new(&secret, 5);
         let payload_ranges = [88..99, 99 + 32 + 88..99 + 32 + 88 + 7];
         for byte_offset in 0..header.body_len as usize {
-            let mut body = round_bytes[ROUND_HEADER_BYTES..end].to_vec();
+            let mut body = round_bytes[ROUND_HEADER_BYTES..body_end].to_vec();
             body[byte_offset] ^= 1 << (byte_offset % 8);
             let is_payload = payload_ranges.iter().any(|payload| payload.contains(&byte_offset));
-            let expected = if is_payload { RoundIntegrity::PayloadsDamaged } else { RoundIntegrity::Unknown };
+            let expected_integrity =
+                if is_payload { RoundIntegrity::PayloadsDamaged } else { RoundIntegrity::Unknown };
             assert_eq!(
                 RoundIntegrity::classify_damaged(&header, seed, &body),
-                expected,
+                expected_integrity,
                 "byte {byte_offset}"
             );
         }

@@ -59,7 +59,7 @@ use reserve_loan::ReserveLoan;
 use span_cache::SpanCache;
 use survey::DirListing;
 
-/// The marker shows that the directory had volume files, which distinguishes data loss from a new volume.
+/// The marker file shows that the directory once had volume files, which distinguishes data loss from a new volume.
 use crate::identity::VOLUME_MARKER_FILE;
 
 /// Maximum number of metadata records rewritten in one write when files are released.
@@ -90,7 +90,7 @@ impl Default for VolumeConfig {
 }
 
 impl VolumeConfig {
-    fn check(&self) -> Result<(), VolumeError> {
+    fn validate(&self) -> Result<(), VolumeError> {
         if !self.file_bytes.is_multiple_of(BLOCK_BYTES as u64) || self.file_bytes < 8 * BLOCK_BYTES as u64 {
             return Err(VolumeError::Config("file_bytes must be a multiple of 4 KiB and at least 32 KiB"));
         }
@@ -122,7 +122,7 @@ pub struct RoundTiming {
 
 /// The end of a shard's log.
 #[derive(Clone, Copy, Debug)]
-struct LogTail {
+struct ShardLogEnd {
     seq: Seq,
     /// Location of the last frame; `None` if unknown, as after a truncation.
     location: Option<FrameLocation>,
@@ -134,24 +134,25 @@ pub struct Volume {
     config: VolumeConfig,
     identity: DiskIdentity,
     files: Arc<VolumeFiles>,
-    pool: Arc<FilePool>,
+    file_pool: Arc<FilePool>,
     /// Where the next write goes. `None` until a file is open for writing.
     write_position: Option<WritePosition>,
-    next_file: u64,
+    next_file_number: u64,
     next_round: u64,
     last_round_empty: bool,
-    /// Whether the current file was borrowed from the reserve.
+    /// Whether the current file uses disk space borrowed from the reserve.
     reserve_loan: ReserveLoan,
     /// The last frame of each shard that has frames here.
-    log_tails: HashMap<ShardId, LogTail>,
+    log_ends: HashMap<ShardId, ShardLogEnd>,
     promises: BTreeMap<ShardId, Promise>,
-    /// Shards whose last leader-epoch promise may have been lost to disk damage, until they promise again.
+    /// Shards whose last election promise may have been lost to disk damage. A shard leaves the set when it writes a
+    /// new promise.
     shards_with_hidden_promise: BTreeSet<ShardId>,
     /// For each shard that may have lost flushed frames to damage, the first such seq.
     doubt_start_seqs: BTreeMap<ShardId, Seq>,
-    first_file: u64,
+    first_file_number: u64,
     /// The number of each file's first write round, where it is known.
-    first_rounds: BTreeMap<u64, u64>,
+    first_round_by_file: BTreeMap<u64, u64>,
     released_files: ReleasedFiles,
     /// Whether the volume has no damage and no possibly lost frames.
     is_clean: bool,
@@ -160,7 +161,7 @@ pub struct Volume {
     staged_round: RoundBuilder,
     staged_frame_ranges: Vec<Option<(u64, u32)>>,
     /// Each shard's last frame in the pending write, with byte offsets relative to the start of that write.
-    staged_tails: HashMap<ShardId, LogTail>,
+    staged_log_ends: HashMap<ShardId, ShardLogEnd>,
     staged_promises: Vec<Promise>,
     staged_doubts: Vec<(ShardId, Option<Seq>)>,
     /// Called with the timing of each non-empty round.
@@ -202,14 +203,14 @@ impl Volume {
         replay_point: Option<&ReplayPoint>,
         applied_seq_of: &dyn Fn(ShardId) -> Seq,
     ) -> Result<(Self, Recovered), VolumeError> {
-        config.check()?;
+        config.validate()?;
         let dir_error =
             |action| move |source| VolumeError::Io { action, name: "the data directory".into(), source };
         let DirListing { identity, has_volume_marker, file_numbers, awaiting_removal, released_files } =
             DirListing::read(&*disk)?;
         // Recovery relies on the file names, so make them durable first.
         disk.sync_dir().map_err(dir_error("sync"))?;
-        let outcome = Recovery::run(
+        let recovery_outcome = Recovery::run(
             &disk,
             &identity.secret,
             &file_numbers,
@@ -227,17 +228,18 @@ impl Volume {
         let pool =
             FilePool::open(Arc::clone(&disk), config.file_bytes, config.reserve_bytes, config.spare_files)
                 .map_err(dir_error("tidy"))?;
-        let reserve_loan =
-            ReserveLoan::detect(outcome.has_new_frames, pool.reserve()).map_err(dir_error("measure"))?;
-        // A log's tail is the highest seq ever applied or rewritten here, even if that frame has since been lost.
-        let tail = |(id, recovered_shard): (&ShardId, &RecoveredShard)| {
+        let reserve_loan = ReserveLoan::detect(recovery_outcome.has_new_frames, pool.reserve())
+            .map_err(dir_error("measure"))?;
+        // A shard's log ends at the highest seq ever applied or rewritten on this node, even if that frame has since
+        // been lost.
+        let to_log_end = |(id, recovered_shard): (&ShardId, &RecoveredShard)| {
             let last_seq = recovered_shard.last_header.map_or(Seq::ZERO, |header| header.last_seq());
             let last_listed_seq = recovered_shard.frames.last().map_or(Seq::ZERO, |(seq, _)| *seq);
             let seq = last_seq.max(last_listed_seq).max(applied_seq_of(*id));
-            (*id, LogTail { seq, location: recovered_shard.last_location.filter(|_| last_seq == seq) })
+            (*id, ShardLogEnd { seq, location: recovered_shard.last_location.filter(|_| last_seq == seq) })
         };
-        let recovered = &outcome.recovered;
-        let log_tails = recovered.shards.iter().map(tail).collect();
+        let recovered = &recovery_outcome.recovered;
+        let log_ends = recovered.shards.iter().map(to_log_end).collect();
         let shards_with_hidden_promise =
             recovered.shards.iter().filter(|(_, recovered_shard)| recovered_shard.promise_hidden);
         let shards_with_hidden_promise = shards_with_hidden_promise.map(|(shard, _)| *shard).collect();
@@ -251,33 +253,33 @@ impl Volume {
             disk,
             config,
             identity,
-            files: outcome.files,
-            pool: Arc::new(pool),
-            write_position: outcome.position,
-            next_file: file_numbers.last().map_or(1, |last_seq| last_seq + 1),
-            next_round: outcome.next_round,
-            last_round_empty: outcome.last_round_empty,
+            files: recovery_outcome.files,
+            file_pool: Arc::new(pool),
+            write_position: recovery_outcome.position,
+            next_file_number: file_numbers.last().map_or(1, |last_seq| last_seq + 1),
+            next_round: recovery_outcome.next_round,
+            last_round_empty: recovery_outcome.last_round_empty,
             reserve_loan,
-            log_tails,
+            log_ends,
             promises: recovered.promises.clone(),
             shards_with_hidden_promise,
             doubt_start_seqs,
-            first_file: file_numbers.first().copied().unwrap_or(1),
-            first_rounds: outcome.first_rounds,
-            released_files: outcome.released_files,
+            first_file_number: file_numbers.first().copied().unwrap_or(1),
+            first_round_by_file: recovery_outcome.first_rounds,
+            released_files: recovery_outcome.released_files,
             is_clean,
             replay_points: PendingReplayPoints::default(),
             span_cache: Arc::new(SpanCache::new(config.file_bytes)),
             staged_round: RoundBuilder::new(config.max_round_bytes),
             staged_frame_ranges: Vec::new(),
-            staged_tails: HashMap::new(),
+            staged_log_ends: HashMap::new(),
             staged_promises: Vec::new(),
             staged_doubts: Vec::new(),
             round_observer: None,
             fatal_error: None,
         };
         volume.start(has_volume_marker)?;
-        Ok((volume, outcome.recovered))
+        Ok((volume, recovery_outcome.recovered))
     }
 
     /// Performs the startup writes: creates a file if needed and appends an empty round.
@@ -294,7 +296,7 @@ impl Volume {
             },
         };
         if self.write_position.is_none() {
-            self.pool.ensure_one_ready().map_err(to_volume_error)?;
+            self.file_pool.ensure_one_ready().map_err(to_volume_error)?;
             self.roll_file().map_err(to_volume_error)?;
         }
         if !has_marker {
@@ -339,11 +341,11 @@ impl Volume {
 
     /// Whether the disk has no room for another volume file. The rest of the current file can still be written.
     pub fn is_full(&self) -> bool {
-        self.pool.is_exhausted()
+        self.file_pool.is_exhausted()
     }
 
-    pub(crate) fn pool(&self) -> Arc<FilePool> {
-        Arc::clone(&self.pool)
+    pub(crate) fn file_pool(&self) -> Arc<FilePool> {
+        Arc::clone(&self.file_pool)
     }
 
     /// Writes the entries as one round and syncs it. Returns each frame's location, and `None` for records.
@@ -367,8 +369,8 @@ impl Volume {
         Ok(())
     }
 
-    /// Writes an empty round, which proves that the previous round was synced, unless that one was empty too. Call this
-    /// after 20 ms without writes. Returns whether a round was written.
+    /// Appends an empty write round, as proof for recovery that the previous round was synced. Does nothing if the
+    /// previous round was empty too. Call this after 20 ms without writes. Returns whether a round was written.
     ///
     /// # Errors
     /// [`WriteError::Fatal`].
@@ -385,7 +387,7 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O error. The next start retries.
     pub fn recycle(&self, file: u64) -> io::Result<()> {
-        self.pool.recycle(file, self.files.remove(file))
+        self.file_pool.recycle(file, self.files.remove(file))
     }
 
     /// Erases old data from recycled files. Call this when they will not be overwritten soon, so that deleted events
@@ -393,13 +395,13 @@ impl Volume {
     ///
     /// # Errors
     /// [`WriteError::Fatal`].
-    pub fn erase_leftovers(&mut self) -> Result<(), WriteError> {
-        self.erase_current_leftovers()?;
-        self.pool.remove_recycled()
+    pub fn erase_recycled_data(&mut self) -> Result<(), WriteError> {
+        self.erase_current_recycled_data()?;
+        self.file_pool.remove_recycled()
     }
 
     /// Erases old data from the current file only.
-    pub(crate) fn erase_current_leftovers(&mut self) -> Result<(), WriteError> {
+    pub(crate) fn erase_current_recycled_data(&mut self) -> Result<(), WriteError> {
         self.check_poison()?;
         let result = self.zero_unused_space();
         self.poison_if_fatal(result)
@@ -426,7 +428,7 @@ impl Volume {
     /// [`WriteError::NoSpace`], which may be temporary, or [`WriteError::Fatal`].
     pub fn fill_pool(&mut self) -> Result<(), WriteError> {
         self.check_poison()?;
-        let result = self.pool.fill(100);
+        let result = self.file_pool.fill(100);
         self.poison_if_fatal(result)
     }
 
@@ -438,17 +440,20 @@ impl Volume {
             return Err(self.too_large_error(len as u64));
         }
         let body_bytes = self.staged_round.body_len() + len;
-        let fits = padded_round_len(body_bytes as u64) <= max_round_len(self.config.file_bytes);
-        if self.staged_round.entry_count() > 0 && (body_bytes > limit_bytes || !fits) {
+        let fits_in_file = padded_round_len(body_bytes as u64) <= max_round_len(self.config.file_bytes);
+        if self.staged_round.entry_count() > 0 && (body_bytes > limit_bytes || !fits_in_file) {
             return Ok(StageResult::Full);
         }
         let shard = entry.shard();
-        let tail_seq =
-            self.staged_tails.get(&shard).or_else(|| self.log_tails.get(&shard)).map(|tail_seq| tail_seq.seq);
+        let tail_seq = self
+            .staged_log_ends
+            .get(&shard)
+            .or_else(|| self.log_ends.get(&shard))
+            .map(|tail_seq| tail_seq.seq);
         match entry {
             Entry::Frame(frame) => {
                 let seq = frame.header.seq;
-                // A tail of 0 means an empty or fully truncated log, which may start at any seq.
+                // A last seq of 0 means that the log is empty or fully truncated, so it may start at any seq.
                 if let Some(last) = tail_seq.filter(|last| *last > Seq::ZERO)
                     && seq != last.next()
                 {
@@ -456,12 +461,12 @@ impl Volume {
                 }
                 let byte_offset = self.staged_round.push(entry);
                 let location = Some(FrameLocation { file_number: 0, byte_offset, len: len as u32 });
-                self.staged_tails.insert(shard, LogTail { seq: frame.header.last_seq(), location });
+                self.staged_log_ends.insert(shard, ShardLogEnd { seq: frame.header.last_seq(), location });
                 self.staged_frame_ranges.push(Some((byte_offset, len as u32)));
             }
             Entry::Truncation { from, .. } => {
                 if tail_seq.is_some_and(|last| *from <= last) {
-                    self.staged_tails.insert(shard, LogTail { seq: from.prev(), location: None });
+                    self.staged_log_ends.insert(shard, ShardLogEnd { seq: from.prev(), location: None });
                 }
                 self.staged_round.push(entry);
                 self.staged_frame_ranges.push(None);
@@ -469,10 +474,12 @@ impl Volume {
             Entry::Moved(frame) => {
                 let byte_offset = self.staged_round.push(entry);
                 let len = frame.encoded_len() as u32;
-                // Track the new location of the log's last frame, because replay points refer to it.
+                // Track the new location of the log's last frame, because the saved starting points for recovery refer
+                // to that location.
                 if tail_seq == Some(frame.header.last_seq()) {
                     let location = Some(FrameLocation { file_number: 0, byte_offset, len });
-                    self.staged_tails.insert(shard, LogTail { seq: frame.header.last_seq(), location });
+                    self.staged_log_ends
+                        .insert(shard, ShardLogEnd { seq: frame.header.last_seq(), location });
                 }
                 self.staged_frame_ranges.push(Some((byte_offset, len)));
             }
@@ -491,7 +498,7 @@ impl Volume {
         Ok(StageResult::Added)
     }
 
-    /// Returns whether the last round is empty, which proves that the one before it was synced.
+    /// Returns whether the last write round is empty, which proves to recovery that the previous round was synced.
     pub(crate) fn last_round_is_empty(&self) -> bool {
         self.last_round_empty
     }
@@ -516,7 +523,7 @@ impl Volume {
             return Ok(());
         }
         let len = self.staged_round.padded_len();
-        // One block stays free for the empty round that follows this one.
+        // Leave one block of the file free for the empty write round that may follow this write.
         if self
             .write_position
             .as_ref()
@@ -524,7 +531,7 @@ impl Volume {
         {
             let result = self.roll_file();
             self.poison_if_fatal(result)?;
-            self.pool.record_file_filled();
+            self.file_pool.record_file_filled();
         }
         let (file_number, round_start_byte) = self.write_staged()?;
         self.last_round_empty = false;
@@ -540,12 +547,10 @@ impl Volume {
             byte_offset: round_start_byte + location.byte_offset,
             ..location
         };
-        let tails = self.staged_tails.drain();
-        self.log_tails.extend(
-            tails.map(|(shard, tail)| {
-                (shard, LogTail { location: tail.location.map(resolve_location), ..tail })
-            }),
-        );
+        let staged_log_ends = self.staged_log_ends.drain();
+        self.log_ends.extend(staged_log_ends.map(|(shard, tail)| {
+            (shard, ShardLogEnd { location: tail.location.map(resolve_location), ..tail })
+        }));
         for promise in self.staged_promises.drain(..) {
             self.shards_with_hidden_promise.remove(&promise.shard);
             self.promises.insert(promise.shard, promise);
@@ -564,7 +569,7 @@ impl Volume {
     pub(crate) fn discard_round(&mut self) {
         self.staged_round.clear();
         self.staged_frame_ranges.clear();
-        self.staged_tails.clear();
+        self.staged_log_ends.clear();
         self.staged_promises.clear();
         self.staged_doubts.clear();
     }
@@ -576,7 +581,7 @@ impl Volume {
         }
     }
 
-    /// Writes an empty round if the file has space, which it always has after a non-empty round.
+    /// Appends an empty write round if the file has space. Every non-empty round leaves one block free for this.
     fn write_empty_round(&mut self) -> Result<bool, WriteError> {
         let has_room = self
             .write_position
@@ -604,7 +609,7 @@ impl Volume {
         } else {
             Ok(())
         };
-        let bytes = self.staged_round.seal(
+        let round_bytes = self.staged_round.seal(
             &self.identity.secret,
             position.generation,
             self.next_round,
@@ -613,10 +618,11 @@ impl Volume {
         // Check the alignment, because a misaligned write would silently fall back to the page cache.
         debug_assert!(
             position.byte_offset.is_multiple_of(BLOCK_BYTES as u64)
-                && bytes.as_ptr().align_offset(BLOCK_BYTES) == 0
+                && round_bytes.as_ptr().align_offset(BLOCK_BYTES) == 0
         );
         let started_at = Instant::now();
-        let write_result = zero_result.and_then(|()| position.file.write_at(bytes, position.byte_offset));
+        let write_result =
+            zero_result.and_then(|()| position.file.write_at(round_bytes, position.byte_offset));
         if let Err(error) = &write_result
             && is_disk_full(error)
         {
@@ -627,26 +633,26 @@ impl Volume {
         let write_time = started_at.elapsed();
         let sync_result = write_result.and_then(|()| position.file.sync_data());
         let total_time = started_at.elapsed();
-        self.pool.record_round(
-            bytes.len() as u64,
+        self.file_pool.record_round(
+            round_bytes.len() as u64,
             total_time,
             position.file_len.saturating_sub(position.byte_offset),
         );
         let round_start_byte = position.byte_offset;
         if sync_result.is_ok() {
-            position.byte_offset += bytes.len() as u64;
+            position.byte_offset += round_bytes.len() as u64;
             self.next_round += 1;
             if let Some(open) = self.files.get(position.file_number) {
                 open.set_synced_len(position.byte_offset);
             }
         }
-        let number = position.file_number;
+        let file_number = position.file_number;
         self.poison_if_fatal(sync_result.map_err(WriteError::Fatal))?;
         if let Some(observer) = self.round_observer.as_ref().filter(|_| !self.staged_frame_ranges.is_empty())
         {
             observer(RoundTiming { total_time, sync_time: total_time - write_time });
         }
-        Ok((number, round_start_byte))
+        Ok((file_number, round_start_byte))
     }
 
     fn check_poison(&self) -> Result<(), WriteError> {

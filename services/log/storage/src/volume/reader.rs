@@ -14,7 +14,7 @@ use super::scan::ScannedFile;
 use super::span_cache::{MAX_SPAN_BYTES, SpanCache};
 use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
 use crate::frame::{FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHeader};
-use crate::identity::Secret;
+use crate::identity::VolumeSecret;
 use crate::location::FrameLocation;
 
 /// Bytes read at a time when scanning a file, so that writes do not wait behind a whole-file read.
@@ -25,7 +25,7 @@ const SCAN_CHUNK_BYTES: usize = 1024 * 1024;
 pub struct VolumeReader {
     files: Arc<VolumeFiles>,
     span_cache: Arc<SpanCache>,
-    secret: Secret,
+    secret: VolumeSecret,
 }
 
 impl std::fmt::Debug for VolumeReader {
@@ -38,7 +38,7 @@ impl VolumeReader {
     /// Maximum size of a span, the aligned chunk of a file that is read and cached as a unit.
     pub const SPAN_BYTES_MAX: u64 = MAX_SPAN_BYTES;
 
-    pub(super) fn new(files: Arc<VolumeFiles>, span_cache: Arc<SpanCache>, secret: Secret) -> Self {
+    pub(super) fn new(files: Arc<VolumeFiles>, span_cache: Arc<SpanCache>, secret: VolumeSecret) -> Self {
         Self { files, span_cache, secret }
     }
 
@@ -58,9 +58,9 @@ impl VolumeReader {
     /// Fails on an I/O error.
     pub fn scan(&self, number: u64) -> io::Result<Option<ScannedFile>> {
         let Some(file) = self.files.get(number) else { return Ok(None) };
-        let end = align_up(file.synced_len());
+        let aligned_file_len = align_up(file.synced_len());
         let mut bytes = AlignedBuf::with_capacity(0);
-        bytes.set_len(end as usize);
+        bytes.set_len(aligned_file_len as usize);
         for (chunk, byte_offset) in
             bytes.bytes_mut().chunks_mut(SCAN_CHUNK_BYTES).zip((0u64..).step_by(SCAN_CHUNK_BYTES))
         {
@@ -75,7 +75,7 @@ impl VolumeReader {
     }
 
     /// Returns the number of spans in memory.
-    pub fn cached_spans(&self) -> usize {
+    pub fn cached_span_count(&self) -> usize {
         self.span_cache.cached_count()
     }
 
@@ -127,12 +127,12 @@ impl VolumeReader {
         self.files.synced_bytes()
     }
 
-    /// Prefetches the next spans. Call this while processing the previous read.
+    /// Prefetches the next span (a large aligned chunk of a volume file). Call this while processing the previous read.
     pub fn read_ahead(&self) {
         self.span_cache.read_ahead(|file| self.file(file));
     }
 
-    /// Frees the span cache if it has not been used since the last call.
+    /// Frees the cached file chunks if none was used since the last call.
     pub fn evict_idle_spans(&self) {
         self.span_cache.evict_if_idle();
     }
@@ -190,16 +190,17 @@ impl VolumeReader {
                 ReadError::OutOfBounds(location)
             });
         };
-        let len = location.len as usize;
-        let end = location.byte_offset.checked_add(len as u64).ok_or(ReadError::OutOfBounds(location))?;
+        let frame_len = location.len as usize;
+        let end_byte =
+            location.byte_offset.checked_add(frame_len as u64).ok_or(ReadError::OutOfBounds(location))?;
         let valid_lengths = FRAME_HEADER_BYTES..=FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX;
         if location.byte_offset < BLOCK_BYTES as u64
-            || end > file.synced_len()
-            || !valid_lengths.contains(&len)
+            || end_byte > file.synced_len()
+            || !valid_lengths.contains(&frame_len)
         {
             return Err(ReadError::OutOfBounds(location));
         }
-        let mut bytes = vec![0; len];
+        let mut bytes = vec![0; frame_len];
         read(&file, &mut bytes, location.byte_offset).map_err(|source| ReadError::Io { location, source })?;
         Ok(bytes)
     }

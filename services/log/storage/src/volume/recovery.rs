@@ -21,9 +21,9 @@ use super::replay_point::{EMPTY_LOG_TAIL, ReplayPoint};
 use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
 use crate::disk::{Disk, DiskFile};
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
-use crate::identity::Secret;
+use crate::identity::VolumeSecret;
 use crate::location::FrameLocation;
-use crate::record::{Promise, RECORD_BYTES, RECORD_KIND_MIN, Record, RecordError};
+use crate::record::{Promise, RECORD_BYTES, RECORD_KIND_MIN, RecordError, VolumeRecord};
 use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundError, RoundHeader};
 
 /// The result of recovering a volume.
@@ -34,13 +34,14 @@ pub struct Recovered {
     pub promises: BTreeMap<ShardId, Promise>,
     /// All damage found; empty on a healthy disk.
     pub damage: Vec<Damage>,
-    /// Damage made some entries unidentifiable, so promises, truncations or whole shards may have been lost.
+    /// Whether damage left some entries unidentifiable. Epoch promises, truncations or whole shards may then have been
+    /// lost.
     pub has_hidden_entries: bool,
     /// Number of intact write rounds read.
     pub intact_rounds: u64,
     /// Number of files not read because the index fully covers them.
     pub files_skipped: usize,
-    /// The unacknowledged round that the last process was writing when it stopped, if any.
+    /// The incomplete, unacknowledged write that the previous process left when it stopped, if any.
     pub torn_tail: Option<TornTail>,
 }
 
@@ -73,7 +74,7 @@ pub enum DamageKind {
     /// A round with an intact header and damaged entries.
     Round {
         number: u64,
-        /// The damaged frames. The round's other frames are kept.
+        /// The damaged frames. The other frames of the same write are kept.
         frames: Vec<(ShardId, Seq)>,
         /// Whether some entries could not be identified.
         hidden: bool,
@@ -85,12 +86,12 @@ impl fmt::Display for Damage {
         match &self.kind {
             DamageKind::FileHeader => f.write_str("the header")?,
             DamageKind::Rounds { first, last } => write!(f, "rounds {first} to {last}")?,
-            DamageKind::Round { number, frames, hidden } => {
+            DamageKind::Round { number, frames, hidden: has_hidden_entries } => {
                 write!(f, "{} of round {number}", counted(frames.len(), "frame"))?;
                 for (index, (shard, seq)) in frames.iter().enumerate() {
                     write!(f, "{} {shard} at {seq}", if index == 0 { ":" } else { "," })?;
                 }
-                if *hidden {
+                if *has_hidden_entries {
                     f.write_str(", and any other data in that round")?;
                 }
             }
@@ -113,13 +114,13 @@ pub(super) struct WritePosition {
 pub(super) struct RecoveryOutcome {
     pub recovered: Recovered,
     pub files: Arc<VolumeFiles>,
-    /// `None` if the volume must roll to a new file first.
+    /// The position of the next write. `None` if the volume must roll to a new file first.
     pub position: Option<WritePosition>,
     pub next_round: u64,
     pub last_round_empty: bool,
-    /// The last file holds new frames, not only rewritten ones.
+    /// Whether the last file holds newly appended frames, not only copies of older frames.
     pub has_new_frames: bool,
-    /// The first round of each file, as far as that is known.
+    /// The number of each file's first write round, if known, keyed by file number.
     pub first_rounds: BTreeMap<u64, u64>,
     pub released_files: ReleasedFiles,
 }
@@ -134,11 +135,11 @@ struct SuspectRange {
 }
 
 pub(super) struct Recovery<'a> {
-    secret: &'a Secret,
+    secret: &'a VolumeSecret,
     files: VolumeFiles,
     replay: Replay<'a>,
     recovered: Recovered,
-    /// Number of the next expected round.
+    /// Number of the next write round that recovery expects to find.
     expected_round: u64,
     suspect_range: Option<SuspectRange>,
     last_round_empty: bool,
@@ -154,7 +155,7 @@ impl<'a> Recovery<'a> {
     /// Reads the files in `file_numbers` (ascending), starting at `replay_point` if that is valid.
     pub fn run(
         disk: &Arc<dyn Disk>,
-        secret: &'a Secret,
+        secret: &'a VolumeSecret,
         file_numbers: &[u64],
         released: &ReleasedFiles,
         replay_point: Option<&ReplayPoint>,
@@ -186,7 +187,7 @@ impl<'a> Recovery<'a> {
         }
         if let Some(position) = &mut position {
             let name = file_name(position.file_number);
-            let open_result = recovery.files.cache().retry_on_fd_limit(|| disk.open_for_rounds(&name));
+            let open_result = recovery.files.cache().retry_on_fd_limit(|| disk.open_for_synced_writes(&name));
             position.file = open_result.map_err(|source| VolumeError::Io { action: "open", name, source })?;
         }
         Ok(recovery.finish(position))
@@ -212,17 +213,17 @@ impl<'a> Recovery<'a> {
         }
         for (shard, (seq, location)) in &replay_point.log_tails {
             if (*seq, *location) == EMPTY_LOG_TAIL {
-                self.replay.begin_empty(*shard);
+                self.replay.start_empty_log(*shard);
                 continue;
             }
             let header = read_header(&self.files, *location)?;
             if (header.shard_id(), header.last_seq()) != (*shard, *seq) {
                 return None;
             }
-            self.replay.begin_after(header, *location);
+            self.replay.start_log_after(header, *location);
         }
         for promise in replay_point.promises.values() {
-            self.replay.add_record(Record::Promise(*promise), &|_| None);
+            self.replay.add_record(VolumeRecord::Promise(*promise), &|_| None);
         }
         self.expected_round = replay_point.first_round;
         self.recovered.files_skipped = skipped_files;
@@ -276,7 +277,7 @@ impl<'a> Recovery<'a> {
             Some(pending) => pending.byte_offset,
             None => buf.len() as u64,
         };
-        // A truncated file is read but no longer written.
+        // A file that is shorter than its header states is still read, but is not written to again.
         let has_full_length = header.len == file_len;
         let (generation, file_len) = (header.generation, header.len);
         let mut remaining_bytes = buf.bytes().chunks(BLOCK_BYTES).skip(byte_offset as usize / BLOCK_BYTES);
@@ -296,10 +297,10 @@ impl<'a> Recovery<'a> {
     /// generation equals its number.
     fn recover_without_header(&mut self, number: u64, bytes: &[u8]) -> Result<(), VolumeError> {
         let mut blocks = bytes.chunks_exact(BLOCK_BYTES).zip(0u64..);
-        let is_round = |(block, i): (&[u8], u64)| {
+        let is_round_header = |(block, i): (&[u8], u64)| {
             RoundHeader::decode(block, self.secret, number, i * BLOCK_BYTES as u64).is_ok()
         };
-        if blocks.any(is_round) {
+        if blocks.any(is_round_header) {
             return self.replay_rounds(number, number, BLOCK_BYTES, bytes);
         }
         let next_round = self.min_next_round();
@@ -320,7 +321,7 @@ impl<'a> Recovery<'a> {
             let header =
                 match RoundHeader::decode(&bytes[byte_offset..], self.secret, generation, byte_offset as u64)
                 {
-                    Ok(header) if header.number >= self.min_next_round() => header,
+                    Ok(header) if header.round_number >= self.min_next_round() => header,
                     Err(RoundError::Version(version)) => {
                         let detail = format!("round version {version}");
                         return Err(VolumeError::Newer { name: file_name(file), detail });
@@ -335,7 +336,7 @@ impl<'a> Recovery<'a> {
                         continue;
                     }
                 };
-            self.confirm_rounds_before(header.number, file, byte_offset as u64);
+            self.confirm_rounds_before(header.round_number, file, byte_offset as u64);
             let body_offset = byte_offset + ROUND_HEADER_BYTES;
             let body_end = body_offset.saturating_add(header.body_len as usize).min(bytes.len());
             let body = &bytes[body_offset..body_end];
@@ -345,13 +346,13 @@ impl<'a> Recovery<'a> {
                     self.record_hidden_entries();
                 }
                 if damage != (Vec::new(), false) {
-                    // The round's CRC matches but an entry's does not, so the entry was corrupted in memory before the
-                    // write.
+                    // The CRC of the whole write matches but an entry's CRC does not, so that entry was corrupted in
+                    // memory before it was written.
                     let detail =
-                        DamageKind::Round { number: header.number, frames: damage.0, hidden: damage.1 };
+                        DamageKind::Round { number: header.round_number, frames: damage.0, hidden: damage.1 };
                     self.record_damage(file, byte_offset as u64, detail);
                 }
-                self.expected_round = header.number + 1;
+                self.expected_round = header.round_number + 1;
                 self.recovered.intact_rounds += 1;
                 self.last_round_empty = header.entry_count == 0;
             } else {
@@ -363,10 +364,10 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Returns the lowest number that the next round found may have.
+    /// Returns the lowest valid number for the next write round on disk.
     fn min_next_round(&self) -> u64 {
         match &self.suspect_range {
-            Some(SuspectRange { bad_round: Some((header, _)), .. }) => header.number + 1,
+            Some(SuspectRange { bad_round: Some((header, _)), .. }) => header.round_number + 1,
             _ => self.expected_round,
         }
     }
@@ -377,27 +378,29 @@ impl<'a> Recovery<'a> {
         let mut damage_start = (file, byte_offset);
         if let Some(pending) = self.suspect_range.take() {
             damage_start = (pending.file, pending.byte_offset);
-            // If the next file reuses a round's number, that round's write failed and was never acknowledged.
-            if let Some((header, body)) = pending.bad_round.filter(|(header, _)| header.number < number) {
-                self.report_lost_rounds(header.number, damage_start);
+            // If the next file reuses this write round's number, the write failed and was never acknowledged, so it is
+            // not damage.
+            if let Some((header, body)) = pending.bad_round.filter(|(header, _)| header.round_number < number)
+            {
+                self.report_lost_rounds(header.round_number, damage_start);
                 let body_offset = pending.byte_offset + ROUND_HEADER_BYTES as u64;
                 let seed = CrcSeed::new(self.secret, header.generation);
                 let integrity = RoundIntegrity::classify_damaged(&header, seed, &body);
-                // The round header is intact and of a supported version, so an entry that claims a newer version is
-                // damage.
-                let (frames, mut hidden) = self
+                // The write round's header is intact and has a supported version, so an entry that claims a newer
+                // version must be corrupt.
+                let (frames, mut has_hidden_entries) = self
                     .replay_entries(pending.file, body_offset, &body, integrity)
                     .unwrap_or((Vec::new(), true));
-                hidden |= integrity == RoundIntegrity::Unknown;
-                if hidden {
+                has_hidden_entries |= integrity == RoundIntegrity::Unknown;
+                if has_hidden_entries {
                     self.record_hidden_entries();
                 }
                 self.record_damage(
                     damage_start.0,
                     damage_start.1,
-                    DamageKind::Round { number: header.number, frames, hidden },
+                    DamageKind::Round { number: header.round_number, frames, hidden: has_hidden_entries },
                 );
-                self.expected_round = header.number + 1;
+                self.expected_round = header.round_number + 1;
                 damage_start.1 += header.padded_len();
             }
         }
@@ -411,17 +414,17 @@ impl<'a> Recovery<'a> {
                 self.expected_round = last + 1;
                 continue;
             }
-            let end = self
+            let lost_rounds_end = self
                 .released_files
                 .next_released_round(self.expected_round)
                 .map_or(end_round, |next_round| next_round.min(end_round));
             self.record_damage(
                 file,
                 byte_offset,
-                DamageKind::Rounds { first: self.expected_round, last: end - 1 },
+                DamageKind::Rounds { first: self.expected_round, last: lost_rounds_end - 1 },
             );
             self.record_hidden_entries();
-            self.expected_round = end;
+            self.expected_round = lost_rounds_end;
         }
     }
 
@@ -434,8 +437,8 @@ impl<'a> Recovery<'a> {
         self.recovered.damage.push(Damage { file, byte_offset, kind });
     }
 
-    /// Replays a round's entries by following their headers. Returns the damaged frames and whether the walk stopped
-    /// early. It also stops at an entry that may be stale data of a recycled file, unless the entry advances its
+    /// Replays the entries of one write round. Returns the damaged frames, and whether replay stopped before the last
+    /// entry. Replay also stops at an entry that may be stale data in a recycled file, unless the entry extends its
     /// shard's log.
     fn replay_entries(
         &mut self,
@@ -446,56 +449,58 @@ impl<'a> Recovery<'a> {
     ) -> Result<(Vec<(ShardId, Seq)>, bool), VolumeError> {
         let mut damaged_frames = Vec::new();
         let mut byte_offset = 0;
-        // The frame announced by the preceding Moved record.
+        // The shard and seq from the preceding `Moved` record, which marks the next frame as a rewritten copy.
         let mut announced_move: Option<(ShardId, Seq)> = None;
-        let newer_error = |detail: String| VolumeError::Newer { name: file_name(file_number), detail };
+        let newer_format_error = |detail: String| VolumeError::Newer { name: file_name(file_number), detail };
         let may_have_stale_entries = integrity == RoundIntegrity::Unknown && !self.released_files.is_empty();
         while let Some(kind) = body.get(byte_offset) {
             let remaining_bytes = &body[byte_offset..];
             let files = &self.files;
-            let read = |location: FrameLocation| read_header(files, location);
+            let read_frame_header = |location: FrameLocation| read_header(files, location);
             if *kind < RECORD_KIND_MIN {
                 let header = match FrameHeader::decode(remaining_bytes) {
                     Ok(header) if header.frame_len() <= remaining_bytes.len() => header,
                     Err(error @ (FrameError::Version(_) | FrameError::Kind(_) | FrameError::Reserved)) => {
-                        return Err(newer_error(error.to_string()));
+                        return Err(newer_format_error(error.to_string()));
                     }
                     Ok(_) | Err(_) => return Ok((damaged_frames, true)),
                 };
                 if may_have_stale_entries && !self.replay.advances_log(&header) {
                     return Ok((damaged_frames, true));
                 }
-                let len = header.frame_len();
+                let frame_len = header.frame_len();
                 // The round's CRC covers the payloads, so they need no second pass if it matched.
                 let is_intact = integrity == RoundIntegrity::Intact
-                    || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..len]) == header.payload_crc;
+                    || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..frame_len]) == header.payload_crc;
                 if !is_intact {
                     damaged_frames.push((header.shard_id(), header.seq));
                 }
                 let location = FrameLocation {
                     file_number,
                     byte_offset: body_offset + byte_offset as u64,
-                    len: len as u32,
+                    len: frame_len as u32,
                 };
                 match announced_move.take() {
                     None => {
                         self.has_new_frames = true;
-                        self.replay.add_frame(header, location, is_intact, &read);
+                        self.replay.add_frame(header, location, is_intact, &read_frame_header);
                     }
                     Some(announced) if announced == (header.shard_id(), header.seq) => {
                         self.replay.add_moved(header, location, is_intact);
                     }
                     Some(_) => return Ok((damaged_frames, true)),
                 }
-                byte_offset += len;
+                byte_offset += frame_len;
             } else {
-                match Record::decode(remaining_bytes) {
+                match VolumeRecord::decode(remaining_bytes) {
                     Ok(_) if may_have_stale_entries => return Ok((damaged_frames, true)),
                     // A Moved record must be followed by its frame.
                     Ok(_) if announced_move.is_some() => return Ok((damaged_frames, true)),
-                    Ok(Record::Moved { shard, seq }) => announced_move = Some((shard, seq)),
-                    Ok(record) => self.replay.add_record(record, &read),
-                    Err(error @ RecordError::Unknown { .. }) => return Err(newer_error(error.to_string())),
+                    Ok(VolumeRecord::Moved { shard, seq }) => announced_move = Some((shard, seq)),
+                    Ok(record) => self.replay.add_record(record, &read_frame_header),
+                    Err(error @ RecordError::Unknown { .. }) => {
+                        return Err(newer_format_error(error.to_string()));
+                    }
                     Err(RecordError::Short(_) | RecordError::Crc) => return Ok((damaged_frames, true)),
                 }
                 byte_offset += RECORD_BYTES;
@@ -506,7 +511,7 @@ impl<'a> Recovery<'a> {
 
     fn finish(mut self, position: Option<WritePosition>) -> RecoveryOutcome {
         if let Some(position) = &position {
-            // No round follows the suspect range, so it is a torn write. Readers must not see it.
+            // No later write follows these corrupt bytes, so they are a torn write. Readers must not see them.
             if let Some(SuspectRange { bad_round: Some((header, _)), .. }) = &self.suspect_range {
                 let (file, byte_offset) = (position.file_number, position.byte_offset);
                 self.recovered.torn_tail = Some(TornTail { file, byte_offset, bytes: header.padded_len() });
@@ -515,8 +520,8 @@ impl<'a> Recovery<'a> {
                 volume_file.set_synced_len(position.byte_offset);
             }
         } else {
-            // Report the last file's unreadable tail as damage now, because it will never be overwritten and the next
-            // file would prove it damaged anyway.
+            // Report the last file's unreadable tail as damage now. The tail is never overwritten, so a later recovery
+            // would report it anyway.
             let next_round = self.min_next_round();
             self.confirm_rounds_before(next_round, 0, 0);
         }
@@ -536,20 +541,20 @@ impl<'a> Recovery<'a> {
     }
 }
 
-/// Re-reads a frame header. An unreadable header is treated as absent, so the log starts afresh.
+/// Re-reads a frame header from disk. Returns `None` if the header is unreadable.
 fn read_header(files: &VolumeFiles, location: FrameLocation) -> Option<FrameHeader> {
     let mut bytes = [0u8; FRAME_HEADER_BYTES];
     files.get(location.file_number)?.read_at_uncached(&mut bytes, location.byte_offset).ok()?;
     FrameHeader::decode(&bytes).ok()
 }
 
-/// Returns the longest round that fits in a file of `len` bytes, leaving two blocks for the header and one for an empty
-/// round.
-pub(super) fn max_round_len(len: u64) -> u64 {
-    (len - len % BLOCK_BYTES as u64).saturating_sub(3 * BLOCK_BYTES as u64)
+/// Returns the maximum size of one write to a file of `file_len` bytes. Two blocks are reserved for the file header,
+/// and one for an empty write round.
+pub(super) fn max_round_len(file_len: u64) -> u64 {
+    (file_len - file_len % BLOCK_BYTES as u64).saturating_sub(3 * BLOCK_BYTES as u64)
 }
 
-/// The length on disk of a round with `body` bytes of entries.
+/// Returns the block-padded size on disk of a write round with `body` bytes of entries.
 pub(super) fn padded_round_len(body: u64) -> u64 {
     align_up(ROUND_HEADER_BYTES as u64 + body)
 }

@@ -46,7 +46,7 @@ impl ReleasedFiles {
         unreleased
     }
 
-    /// Returns the last round of the released range that contains `round`.
+    /// If write round `round` is in a range of released files, returns the last round number in that range.
     pub(super) fn range_end_for_round(&self, round: u64) -> Option<u64> {
         self.0
             .iter()
@@ -54,22 +54,22 @@ impl ReleasedFiles {
             .map(|range| range.rounds.1)
     }
 
-    /// Returns the first round of the next range that starts at or after `round`.
+    /// Returns the first write round of the next range of released files that starts at or after `round`.
     pub(super) fn next_released_round(&self, round: u64) -> Option<u64> {
         self.0.iter().map(|range| range.rounds.0).find(|first| *first >= round)
     }
 
-    /// If the list is nearly full, returns the files between the two closest ranges. Releasing them merges those
-    /// ranges.
+    /// If the list of released ranges is nearly full, returns the files between the two closest ranges. Releasing those
+    /// files merges the two ranges.
     pub(super) fn smallest_gap(&self) -> Option<RangeInclusive<u64>> {
         if self.0.len() + MIN_FREE_RANGES < MAX_RELEASED_RANGES {
             return None;
         }
-        let gaps = self.0.windows(2).map(|pair| pair[0].files.1 + 1..=pair[1].files.0 - 1);
-        gaps.min_by_key(|files| files.end() - files.start())
+        let unreleased_ranges = self.0.windows(2).map(|pair| pair[0].files.1 + 1..=pair[1].files.0 - 1);
+        unreleased_ranges.min_by_key(|files| files.end() - files.start())
     }
 
-    /// Adds a file with its rounds. Returns `false` if the list is full.
+    /// Records `file` as released, with its first and last write round. Returns `false` if the list of ranges is full.
     pub(super) fn add(&mut self, file: u64, rounds: (u64, u64)) -> bool {
         let preceding_index =
             self.0.iter().position(|range| range.files.1 + 1 == file && range.rounds.1 + 1 == rounds.0);
@@ -97,9 +97,9 @@ impl ReleasedFiles {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let numbers =
+        let range_bounds =
             self.0.iter().flat_map(|range| [range.files.0, range.files.1, range.rounds.0, range.rounds.1]);
-        numbers.flat_map(u64::to_le_bytes).collect()
+        range_bounds.flat_map(u64::to_le_bytes).collect()
     }
 
     pub(super) fn decode(bytes: &[u8], count: usize) -> Option<Self> {
@@ -147,8 +147,8 @@ mod tests {
             ),
             (Some(49), None, Some(20))
         );
-        let add_isolated = |file: u64| released.add(2 * file + 10, (100 * file, 100 * file));
-        assert!(!(1..200).all(add_isolated), "there is room for no more");
+        let add_non_adjacent_file = |file: u64| released.add(2 * file + 10, (100 * file, 100 * file));
+        assert!(!(1..200).all(add_non_adjacent_file), "there is room for no more");
         assert_eq!(released.smallest_gap(), Some(2..=2));
     }
 }

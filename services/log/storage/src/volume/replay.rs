@@ -10,7 +10,7 @@ use meridian_types::{Seq, ShardId};
 
 use crate::frame::{FrameHeader, FrameKind};
 use crate::location::FrameLocation;
-use crate::record::{Promise, Record};
+use crate::record::{Promise, VolumeRecord};
 use crate::seq_ranges::SeqRanges;
 
 /// The recovered state of one shard's log.
@@ -21,19 +21,20 @@ pub struct RecoveredShard {
     pub last_location: Option<FrameLocation>,
     /// The log's last seq according to its latest frame or truncation.
     pub end_seq: Seq,
-    /// The frames after the applied mark given to recovery, in order, excluding missing ones.
+    /// The intact frames that the index has not applied yet, in seq order.
     pub frames: Vec<(Seq, FrameLocation)>,
     /// Damaged frames, in order. They must be quarantined and fetched from another replica.
     pub missing_seqs: Vec<RangeInclusive<Seq>>,
-    /// The first seq from which damage may have hidden frames or truncations. Those frames must not be applied until
-    /// another replica confirms their chain hash, and until then the shard answers a fence with "unsure".
+    /// The first seq from which damage may have hidden frames or truncations. Frames from this seq on must not be
+    /// applied until another replica confirms their chain hash. Until then, the replica reports its log as "unsure"
+    /// when it is fenced.
     pub unsure_from: Option<Seq>,
     /// The seq up to which the log is recorded as committed and applied. The index may be behind it.
     pub applied_seq: Seq,
     /// Whether damage may have destroyed a promise to reject lower leader epochs. Later frames cannot rule this out, as
     /// they may be from earlier epochs.
     pub promise_hidden: bool,
-    /// New locations of rewritten frames at or below the applied mark, in case the index lost them in a crash.
+    /// New locations of applied frames that were rewritten, in case the index lost these locations in a crash.
     pub moved_frames: Vec<(Seq, FrameLocation)>,
     /// The first seq that an earlier process lost after possibly reporting it as flushed. Cleared once the replica has
     /// caught up with a leader.
@@ -41,7 +42,7 @@ pub struct RecoveredShard {
 }
 
 impl RecoveredShard {
-    /// Whether nothing is damaged or in doubt.
+    /// Whether the log has no damaged frames and no frames that may have been lost.
     pub(super) fn is_clean(&self) -> bool {
         let is_intact = self.missing_seqs.is_empty() && self.unsure_from.is_none() && !self.promise_hidden;
         is_intact && self.doubt_from.is_none()
@@ -56,7 +57,7 @@ pub(super) struct Replay<'a> {
     shards: BTreeMap<ShardId, ShardReplay>,
     promises: BTreeMap<ShardId, Promise>,
     /// The value of `hidden_damage_count` at each shard's last promise.
-    hidden_at_promise: BTreeMap<ShardId, u64>,
+    damage_count_at_promise: BTreeMap<ShardId, u64>,
     /// Number of damaged regions so far in which entries could not be identified.
     hidden_damage_count: u64,
 }
@@ -73,12 +74,12 @@ struct ShardReplay {
     unsure_from: Option<Seq>,
     doubt_from: Option<Seq>,
     recorded_applied_seq: Seq,
-    /// Frames whose chain hash does not follow from the frame read before them. Their real predecessor may have been
-    /// rewritten later in the volume, with the truncation between them recorded in a released file.
+    /// Frames whose chain hash does not follow from the frame read before them. This may be harmless: the real
+    /// predecessor may have been copied to a later file, and the truncation record deleted with a compacted file.
     unchained_frames: Vec<FrameHeader>,
     /// The value of `hidden_damage_count` when this shard's last frame was read. Only later damage can hide frames that
     /// follow it.
-    hidden_at_last_frame: u64,
+    damage_count_at_tail: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -94,27 +95,29 @@ impl<'a> Replay<'a> {
             applied_seq_of,
             shards: BTreeMap::new(),
             promises: BTreeMap::new(),
-            hidden_at_promise: BTreeMap::new(),
+            damage_count_at_promise: BTreeMap::new(),
             hidden_damage_count: 0,
         }
     }
 
     /// Starts a shard's log after a known last frame, taken from a replay point.
-    pub fn begin_after(&mut self, header: FrameHeader, location: FrameLocation) {
+    pub fn start_log_after(&mut self, header: FrameHeader, location: FrameLocation) {
         let shard = self.shard(header.shard_id());
         shard.frames = vec![ReplayedFrame { seq: header.seq, location, is_intact: true }];
         (shard.last_header, shard.end_seq) = (Some(header), header.last_seq());
     }
 
-    /// Starts a shard whose log was fully truncated before the replay point.
-    pub fn begin_empty(&mut self, shard: ShardId) {
+    /// Registers a shard with an empty log, because all its frames were truncated before the point where recovery
+    /// starts.
+    pub fn start_empty_log(&mut self, shard: ShardId) {
         self.shard(shard);
     }
 
-    /// Returns whether a frame's seq is beyond its shard's log so far. Stale frames in a recycled file never are.
+    /// Returns whether a frame's seq is past the end of its shard's log so far. This is never true of stale frames in a
+    /// recycled file.
     pub fn advances_log(&self, header: &FrameHeader) -> bool {
-        let existing = self.shards.get(&header.shard_id());
-        existing.is_none_or(|shard| {
+        let shard_replay = self.shards.get(&header.shard_id());
+        shard_replay.is_none_or(|shard| {
             header.seq
                 > shard
                     .recorded_applied_seq
@@ -135,14 +138,21 @@ impl<'a> Replay<'a> {
         is_intact: bool,
         read_header: ReadHeader<'_>,
     ) {
-        let hidden_count = self.hidden_damage_count;
-        self.shard(header.shard_id()).add_frame(header, location, is_intact, hidden_count, read_header);
+        let hidden_damage_count = self.hidden_damage_count;
+        self.shard(header.shard_id()).add_frame(
+            header,
+            location,
+            is_intact,
+            hidden_damage_count,
+            read_header,
+        );
     }
 
     /// Adds a rewritten frame. If `is_intact` is false, this copy is lost too.
     pub fn add_moved(&mut self, header: FrameHeader, location: FrameLocation, is_intact: bool) {
         let shard = self.shard(header.shard_id());
-        // A frame that waited for disk space may be written after a checkpoint that already covers it.
+        // Ignore a frame that an earlier checkpoint frame already replaces. This happens if the frame's write had to
+        // wait for disk space.
         let previous_header =
             shard.moved_frames.range(..=header.seq).next_back().map(|(_, (existing, _))| existing);
         if previous_header.is_some_and(|existing| {
@@ -162,9 +172,9 @@ impl<'a> Replay<'a> {
     }
 
     fn shard(&mut self, id: ShardId) -> &mut ShardReplay {
-        let applied_from = self.applied_seq_of;
+        let applied_seq_of = self.applied_seq_of;
         self.shards.entry(id).or_insert_with(|| ShardReplay {
-            applied_seq: applied_from(id),
+            applied_seq: applied_seq_of(id),
             frames: Vec::new(),
             last_header: None,
             end_seq: Seq::ZERO,
@@ -174,48 +184,49 @@ impl<'a> Replay<'a> {
             doubt_from: None,
             recorded_applied_seq: Seq::ZERO,
             unchained_frames: Vec::new(),
-            // Start at 0, because a shard first seen after unreadable damage may have had frames inside it.
-            hidden_at_last_frame: 0,
+            // Start at 0, because damage found before this shard's first readable frame may have hidden earlier frames
+            // of the shard.
+            damage_count_at_tail: 0,
         })
     }
 
-    pub fn add_record(&mut self, record: Record, read_header: ReadHeader<'_>) {
+    pub fn add_record(&mut self, record: VolumeRecord, read_header: ReadHeader<'_>) {
         match record {
-            Record::Promise(promise) => {
+            VolumeRecord::Promise(promise) => {
                 self.promises.insert(promise.shard, promise);
-                self.hidden_at_promise.insert(promise.shard, self.hidden_damage_count);
+                self.damage_count_at_promise.insert(promise.shard, self.hidden_damage_count);
             }
-            Record::Truncation { shard, from } => {
-                let hidden_count = self.hidden_damage_count;
+            VolumeRecord::Truncation { shard, from } => {
+                let hidden_damage_count = self.hidden_damage_count;
                 let shard = self.shard(shard);
                 shard.truncate(from, read_header);
                 shard.end_seq = from.prev();
-                if hidden_count > 0 {
+                if hidden_damage_count > 0 {
                     // Frames before the truncation point must have existed, so mark any that were not read as missing.
-                    let first_missing =
+                    let first_missing_seq =
                         shard.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next();
-                    shard.mark_missing(first_missing..=from.prev());
+                    shard.mark_missing(first_missing_seq..=from.prev());
                 }
             }
-            Record::Doubt { shard, from } => {
-                let hidden_count = self.hidden_damage_count;
-                self.shard(shard).apply_doubt(from, hidden_count);
+            VolumeRecord::Doubt { shard, from } => {
+                let hidden_damage_count = self.hidden_damage_count;
+                self.shard(shard).apply_doubt(from, hidden_damage_count);
             }
-            Record::Applied { shard, through } => {
+            VolumeRecord::Applied { shard, through } => {
                 let shard = self.shard(shard);
                 shard.recorded_applied_seq = shard.recorded_applied_seq.max(through);
             }
             // Recovery passes the following frame to `add_moved`.
-            Record::Moved { .. } => {}
+            VolumeRecord::Moved { .. } => {}
         }
     }
 
     pub fn finish(self) -> (BTreeMap<ShardId, RecoveredShard>, BTreeMap<ShardId, Promise>) {
-        let hidden_count = self.hidden_damage_count;
-        let hidden_at_promise = self.hidden_at_promise;
+        let hidden_damage_count = self.hidden_damage_count;
+        let hidden_at_promise = self.damage_count_at_promise;
         let finish = |(id, shard): (ShardId, ShardReplay)| {
-            let promise_hidden = hidden_at_promise.get(&id).copied().unwrap_or(0) < hidden_count;
-            (id, RecoveredShard { promise_hidden, ..shard.finish(hidden_count) })
+            let promise_hidden = hidden_at_promise.get(&id).copied().unwrap_or(0) < hidden_damage_count;
+            (id, RecoveredShard { promise_hidden, ..shard.finish(hidden_damage_count) })
         };
         let shards = self.shards.into_iter().map(finish).collect();
         (shards, self.promises)
@@ -228,11 +239,11 @@ impl ShardReplay {
         header: FrameHeader,
         location: FrameLocation,
         is_intact: bool,
-        hidden_count: u64,
+        hidden_damage_count: u64,
         read_header: ReadHeader<'_>,
     ) {
         let seq = header.seq;
-        let hidden_since_last_frame = self.hidden_at_last_frame < hidden_count;
+        let hidden_since_last_frame = self.damage_count_at_tail < hidden_damage_count;
         if self.last_header.is_some_and(|last_header| seq <= last_header.last_seq()) {
             // A log goes backwards only through a truncation, so one was hidden.
             self.truncate(seq, read_header);
@@ -245,9 +256,9 @@ impl ShardReplay {
             }
             Some(last_header) => {
                 self.mark_missing(last_header.last_seq().next()..=seq.prev());
-                // Frames of one epoch come from one leader, which never truncates its own log, so equal epochs rule
-                // out a truncation in the gap. Applied frames are never truncated, and the chain from the applied mark
-                // validates the rest.
+                // Damage in the gap may hide a truncation, but only if the epoch changed, because a leader never
+                // truncates its own log. Applied frames are never truncated, and their chain hash validates the frames
+                // that directly follow them.
                 if hidden_since_last_frame
                     && last_header.log_epoch != header.log_epoch
                     && seq.prev() > self.applied_seq
@@ -258,9 +269,9 @@ impl ShardReplay {
             None => {
                 // The first frame of an empty log may have any seq. But if entries were hidden, earlier frames may
                 // have existed and been applied.
-                let first_missing = Seq::ZERO.next();
-                if hidden_count > 0 && first_missing < seq {
-                    self.mark_missing(first_missing..=seq.prev());
+                let first_missing_seq = Seq::ZERO.next();
+                if hidden_damage_count > 0 && first_missing_seq < seq {
+                    self.mark_missing(first_missing_seq..=seq.prev());
                 }
             }
         }
@@ -269,14 +280,14 @@ impl ShardReplay {
         }
         self.frames.push(ReplayedFrame { seq, location, is_intact });
         if is_intact {
-            // Unmark this intact frame as missing. An earlier doubt record may have marked it, because doubts are
-            // rewritten even after a truncation below them.
+            // This frame is intact, so it is not missing. An earlier `Doubt` record (a record of possibly lost frames)
+            // may have marked it, because such records outlive truncations.
             self.missing_seqs.remove(seq..=header.last_seq());
         } else {
             self.mark_missing(seq..=header.last_seq());
         }
         (self.last_header, self.end_seq) = (Some(header), header.last_seq());
-        self.hidden_at_last_frame = hidden_count;
+        self.damage_count_at_tail = hidden_damage_count;
     }
 
     fn truncate(&mut self, from: Seq, read_header: ReadHeader<'_>) {
@@ -293,22 +304,23 @@ impl ShardReplay {
         self.unsure_from = self.unsure_from.filter(|unsure_seq| *unsure_seq < from);
     }
 
-    /// Applies a record of possibly lost frames. The process that wrote it had seen all earlier damage, so that damage
-    /// no longer makes the log unsure. Later damage to earlier data still shows up as missing frames.
-    fn apply_doubt(&mut self, from: Option<Seq>, hidden_count: u64) {
+    /// Applies a `Doubt` record, which says that frames from `from` on may be lost. Its writer had seen all earlier
+    /// damage, so this clears `unsure_from`. Data that is damaged later is still reported as missing.
+    fn apply_doubt(&mut self, from: Option<Seq>, hidden_damage_count: u64) {
         let Some(from) = from else {
-            // The doubt is cleared because the replica caught up with its leader. Frames past the log's end are then
-            // no longer missing.
+            // No frames are possibly lost any more, because the replica has caught up with its leader. Seqs past the
+            // log's end are therefore not missing.
             self.missing_seqs.remove(self.end_seq.next()..=Seq(u64::MAX));
             self.doubt_from = None;
             return;
         };
-        let first_missing = self.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next();
-        self.mark_missing(first_missing..=from.prev());
+        let first_missing_seq =
+            self.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next();
+        self.mark_missing(first_missing_seq..=from.prev());
         self.doubt_from = Some(self.doubt_from.map_or(from, |existing| existing.min(from)));
         self.unsure_from = None;
         self.unchained_frames.clear();
-        self.hidden_at_last_frame = hidden_count;
+        self.damage_count_at_tail = hidden_damage_count;
     }
 
     fn mark_missing(&mut self, range: RangeInclusive<Seq>) {
@@ -321,26 +333,28 @@ impl ShardReplay {
         self.unsure_from = Some(self.unsure_from.map_or(from, |unsure_seq| unsure_seq.min(from)));
     }
 
-    fn finish(mut self, hidden_count: u64) -> RecoveredShard {
-        let moved = &self.moved_frames;
-        let follows_moved = |header: &FrameHeader| {
+    fn finish(mut self, hidden_damage_count: u64) -> RecoveredShard {
+        let moved_frames = &self.moved_frames;
+        let follows_moved_frame = |header: &FrameHeader| {
             let previous_header =
-                moved.range(..header.seq).next_back().map(|(_, (previous_header, _))| previous_header);
+                moved_frames.range(..header.seq).next_back().map(|(_, (previous_header, _))| previous_header);
             previous_header.is_some_and(|previous_header| {
-                // A checkpoint may also cover the frame while its file still exists. That does not prove the chain,
-                // but if nothing is hidden, only a released file can have held the truncation.
-                (hidden_count == 0 && previous_header.last_seq() >= header.seq)
+                // Also accept a frame that a checkpoint frame covers. Its chain hash cannot be verified, but without
+                // hidden damage the missing truncation record must have been in a compacted file.
+                (hidden_damage_count == 0 && previous_header.last_seq() >= header.seq)
                     || (previous_header.last_seq() == header.seq.prev()
                         && header.follows(previous_header.chain_hash))
             })
         };
-        if self.hidden_at_last_frame < hidden_count || !self.unchained_frames.iter().all(follows_moved) {
+        if self.damage_count_at_tail < hidden_damage_count
+            || !self.unchained_frames.iter().all(follows_moved_frame)
+        {
             self.mark_unsure();
         }
-        if hidden_count > 0
+        if hidden_damage_count > 0
             && let Some(newest_moved_seq) = self.moved_frames.keys().next_back().copied()
         {
-            // A repaired frame shows that the log reached it, though damage may hide all frames after the last one that was read.
+            // A repaired frame proves that the log reached its seq, so mark the unread frames before it as missing.
             self.mark_missing(
                 self.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next()
                     ..=newest_moved_seq.prev(),

@@ -20,11 +20,11 @@ use crate::location::FrameLocation;
 use crate::record::Promise;
 
 const REPLAY_POINT_VERSION: u8 = 1;
-/// Maximum number of unsaved replay points; more than the files filled between two index flushes. Beyond it they are
-/// thinned out.
+/// Maximum number of unsaved replay points, which exceeds the number of files filled between two index flushes. At the
+/// limit, every second point is dropped.
 const MAX_PENDING_POINTS: usize = 256;
-/// Placeholder tail for a fully truncated log. An older release finds no frame at this location, so it falls back to
-/// reading the whole volume.
+/// Stands in for the last frame of a fully truncated log. Older Meridian versions find no frame at this location, and
+/// fall back to reading the whole volume.
 pub(super) const EMPTY_LOG_TAIL: (Seq, FrameLocation) =
     (Seq::ZERO, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
 
@@ -86,11 +86,11 @@ impl ReplayPoint {
         if bytes.try_get_u8().ok()? != REPLAY_POINT_VERSION {
             return None;
         }
-        let mut numbers = [0; 4];
-        for number in &mut numbers {
+        let mut header_fields = [0; 4];
+        for number in &mut header_fields {
             *number = bytes.try_get_u64_le().ok()?;
         }
-        let [first_file, file_number, generation, first_round] = numbers;
+        let [first_file, file_number, generation, first_round] = header_fields;
         let (mut log_tails, mut promises) = (BTreeMap::new(), BTreeMap::new());
         for _ in 0..bytes.try_get_u32_le().ok()? {
             let (shard, seq) = (get_shard(bytes)?, Seq(bytes.try_get_u64_le().ok()?));
@@ -136,8 +136,8 @@ impl PendingReplayPoints {
     pub(super) fn push(&self, replay_point: ReplayPoint) {
         let mut pending_points = self.0.lock();
         if pending_points.len() == MAX_PENDING_POINTS {
-            // Drop every second point instead of one end, because the oldest may never be fully applied and a lagging
-            // index may never reach the newest.
+            // Drop every second replay point. Keeping only the oldest or the newest could leave none that the index
+            // ever catches up with.
             let mut should_keep = false;
             pending_points.retain(|_| {
                 should_keep = !should_keep;
@@ -165,20 +165,21 @@ impl PendingReplayPoints {
         if self.0.lock().is_empty() {
             return Ok(());
         }
-        // These applied marks are already in the index, so they become durable no later than the replay point.
-        let marks: BTreeMap<ShardId, Seq> =
+        // These applied seqs are read from the index, so they become durable no later than the replay point saved
+        // there.
+        let applied_seqs: BTreeMap<ShardId, Seq> =
             index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-        let applied_seq_of = |shard: ShardId| marks.get(&shard).copied().unwrap_or(Seq::ZERO);
+        let applied_seq_of = |shard: ShardId| applied_seqs.get(&shard).copied().unwrap_or(Seq::ZERO);
         let mut pending_points = self.0.lock();
         // Search from the newest point, because an earlier one may refer to truncated frames that will never be
         // applied.
-        let latest_applied =
+        let latest_applied_index =
             pending_points.iter().rposition(|replay_point| replay_point.is_fully_applied(&applied_seq_of));
-        let latest_applied =
-            latest_applied.and_then(|latest_applied| pending_points.drain(..=latest_applied).next_back());
+        let latest_applied_index = latest_applied_index
+            .and_then(|latest_applied_index| pending_points.drain(..=latest_applied_index).next_back());
         // Release the lock, so that the writer does not wait for the index when it starts a new file.
         drop(pending_points);
-        match latest_applied {
+        match latest_applied_index {
             Some(replay_point) => index.put_cursor(CursorKind::ReplayPoint, &[], &replay_point.encode()),
             None => Ok(()),
         }
@@ -197,7 +198,7 @@ mod tests {
             origin: Origin { region: RegionId(2), incarnation: Incarnation(3) },
             no: ShardNo(no),
         };
-        let promise = |no| Promise { shard: shard(no), epoch: LeaderEpoch(7), boot: Boot(9) };
+        let promise_for_shard = |no| Promise { shard: shard(no), epoch: LeaderEpoch(7), boot: Boot(9) };
         let replay_point = ReplayPoint {
             first_file: 1,
             start_file: 5,
@@ -205,7 +206,7 @@ mod tests {
             first_round: 77,
             log_tails: [(shard(0), (Seq(8), FrameLocation { file_number: 4, byte_offset: 4096, len: 100 }))]
                 .into(),
-            promises: [(shard(0), promise(0)), (shard(1), promise(1))].into(),
+            promises: [(shard(0), promise_for_shard(0)), (shard(1), promise_for_shard(1))].into(),
         };
         let bytes = replay_point.encode();
         assert_eq!(ReplayPoint::decode(&bytes), Some(replay_point));

@@ -17,7 +17,8 @@ use crate::disk::{Disk, is_disk_full};
 const RESERVE_FILE_PREFIX: &str = "reserve-";
 /// Temporary file used to test an allocation, because free-space figures ignore quotas.
 const PROBE_FILE: &str = "reserve-probe";
-/// The reserve is split into this many parts. All but `FREE_PARTS` of them are files.
+/// The disk reserve is split into this many equal parts. `FREE_PARTS` of them stay free space, and the others are
+/// preallocated files.
 const RESERVE_PARTS: u64 = 8;
 const FREE_PARTS: u64 = 2;
 /// The disk counts as full when less than 1/8 of a reserve file's size is free.
@@ -60,15 +61,17 @@ impl Reserve {
     pub fn open(disk: Arc<dyn Disk>, total_bytes: u64, max_piece_bytes: u64) -> io::Result<Self> {
         let piece_bytes =
             (total_bytes / RESERVE_PARTS).min(max_piece_bytes) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
-        let names = list_pieces(&*disk)?;
-        let is_complete = |number: &u64| {
+        let piece_names = list_pieces(&*disk)?;
+        let is_piece_complete = |number: &u64| {
             let name = piece_name(*number);
             piece_bytes > 0
-                && names.contains(&name)
+                && piece_names.contains(&name)
                 && disk.open(&name).and_then(|file| file.len()).is_ok_and(|len| len == piece_bytes)
         };
-        let piece_count = (0..RESERVE_PARTS - FREE_PARTS).take_while(is_complete).count() as u64;
-        for name in names.iter().filter(|name| !(0..piece_count).any(|number| piece_name(number) == **name)) {
+        let piece_count = (0..RESERVE_PARTS - FREE_PARTS).take_while(is_piece_complete).count() as u64;
+        for name in
+            piece_names.iter().filter(|name| !(0..piece_count).any(|number| piece_name(number) == **name))
+        {
             disk.remove(name)?;
         }
         let reserve = Self {
@@ -82,17 +85,17 @@ impl Reserve {
             stopped: Mutex::default(),
             stop_signal: Condvar::new(),
         };
-        reserve.restore()?;
+        reserve.recreate_pieces()?;
         Ok(reserve)
     }
 
     /// Returns whether the volume can take `bytes` more while the reserve stays complete.
     pub fn leaves_room_for(&self, bytes: u64) -> io::Result<bool> {
-        self.restore()?;
+        self.recreate_pieces()?;
         let piece_count = self.piece_count.load(Ordering::Acquire);
-        let is_complete =
+        let is_reserve_complete =
             piece_count == self.target_pieces() || self.preallocation_unsupported.load(Ordering::Relaxed);
-        Ok(is_complete
+        Ok(is_reserve_complete
             && self.disk.available_bytes()?
                 >= bytes.saturating_add(self.total_bytes - piece_count * self.piece_bytes))
     }
@@ -106,11 +109,12 @@ impl Reserve {
     }
 
     /// Records that a quota applies: a write failed despite reported free space.
-    pub fn mark_quota(&self) {
+    pub fn record_quota_detected(&self) {
         self.has_quota.store(true, Ordering::Relaxed);
     }
 
-    /// Runs `write`, first deleting a reserve file if the disk is full. None is recreated while `write` runs.
+    /// Runs `write`, first deleting a reserve file if the disk is full. No reserve file is recreated while `write`
+    /// runs.
     pub fn with_free_space<T>(&self, write: impl FnOnce() -> T) -> T {
         let _guard = self.resize_lock.lock();
         if self.piece_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(self.piece_bytes) {
@@ -119,9 +123,9 @@ impl Reserve {
         write()
     }
 
-    /// Deletes enough reserve files to fit `bytes`, for a write that will free more. Fails without deleting any if
-    /// `min_spare_bytes` would not remain.
-    pub fn lend<T>(
+    /// Deletes enough reserve files to fit `bytes`, then runs `write`, which is expected to free more space. Fails
+    /// without deleting anything if less than `min_spare_bytes` would remain.
+    pub fn lend_space<T>(
         &self,
         bytes: u64,
         min_spare_bytes: u64,
@@ -164,7 +168,7 @@ impl Reserve {
                     self.release_piece();
                 }
                 // Ignore errors: the volume writer hits the same disk fault and ends the process.
-                ReserveAction::Allocate => _ = self.restore(),
+                ReserveAction::Allocate => _ = self.recreate_pieces(),
                 ReserveAction::Wait => {}
             }
             was_exhausted = self.is_exhausted(available_bytes);
@@ -208,7 +212,7 @@ impl Reserve {
     }
 
     /// Recreates missing reserve files, as long as `FREE_PARTS` parts of the reserve remain as free space.
-    fn restore(&self) -> io::Result<()> {
+    fn recreate_pieces(&self) -> io::Result<()> {
         // Do nothing if another thread is using the space of a deleted reserve file.
         let Some(_guard) = self.resize_lock.try_lock() else { return Ok(()) };
         while self.next_action(self.disk.available_bytes()?, false) == ReserveAction::Allocate
@@ -276,10 +280,10 @@ fn piece_name(number: u64) -> String {
 
 /// Returns the names of the reserve files, sorted.
 fn list_pieces(disk: &dyn Disk) -> io::Result<Vec<String>> {
-    let mut names = disk.list()?;
-    names.retain(|name| name.starts_with(RESERVE_FILE_PREFIX));
-    names.sort();
-    Ok(names)
+    let mut piece_names = disk.list()?;
+    piece_names.retain(|name| name.starts_with(RESERVE_FILE_PREFIX));
+    piece_names.sort();
+    Ok(piece_names)
 }
 
 #[cfg(test)]
@@ -317,8 +321,8 @@ mod tests {
                 assert_eq!(disk.available_bytes().unwrap(), PIECE_BYTES);
                 // The deleted reserve file is not recreated while its space is in use.
                 assert!(!reserve.leaves_room_for(0).unwrap());
-                let table = disk.create(&format!("table-{piece}")).unwrap();
-                table.write_at(&vec![2; PIECE_BYTES as usize], 0).unwrap();
+                let index_table_file = disk.create(&format!("table-{piece}")).unwrap();
+                index_table_file.write_at(&vec![2; PIECE_BYTES as usize], 0).unwrap();
             });
         }
         assert_eq!(disk.available_bytes().unwrap(), 0);
@@ -337,13 +341,13 @@ mod tests {
     fn releases_piece_only_after_disk_stays_full() {
         let disk = SimDisk::new(1);
         let reserve = open(&disk);
-        let almost_empty = PIECE_BYTES / EXHAUSTED_DIVISOR - 1;
-        assert_eq!(reserve.next_action(almost_empty, false), ReserveAction::Wait);
-        assert_eq!(reserve.next_action(almost_empty, true), ReserveAction::Release);
+        let few_free_bytes = PIECE_BYTES / EXHAUSTED_DIVISOR - 1;
+        assert_eq!(reserve.next_action(few_free_bytes, false), ReserveAction::Wait);
+        assert_eq!(reserve.next_action(few_free_bytes, true), ReserveAction::Release);
         assert_eq!(reserve.next_action(PIECE_BYTES, true), ReserveAction::Wait);
         reserve.release_piece();
         // Recreating a reserve file needs more space than deleting it freed.
-        assert_eq!(reserve.next_action(almost_empty + PIECE_BYTES, false), ReserveAction::Wait);
+        assert_eq!(reserve.next_action(few_free_bytes + PIECE_BYTES, false), ReserveAction::Wait);
         assert_eq!(reserve.next_action((FREE_PARTS + 1) * PIECE_BYTES, false), ReserveAction::Allocate);
         reserve.piece_count.store(0, Ordering::Relaxed);
         assert_eq!(reserve.next_action(0, true), ReserveAction::Wait, "nothing is left to be given up");
@@ -379,7 +383,7 @@ mod tests {
             "nobody knows yet"
         );
         assert!(is_disk_full(&reserve.allocate("volume", RESERVE_BYTES).unwrap_err()));
-        reserve.mark_quota();
+        reserve.record_quota_detected();
         reserve.with_free_space(|| {});
         assert_eq!(reserve.piece_count.load(Ordering::Relaxed), RESERVE_PARTS - FREE_PARTS - 1);
         assert!(!reserve.leaves_room_for(0).unwrap(), "nor is it taken back");

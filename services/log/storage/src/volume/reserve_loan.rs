@@ -9,7 +9,7 @@ use std::io;
 use meridian_types::{Seq, ShardId};
 
 use super::reserve::Reserve;
-use super::{LogTail, MAX_RECORDS_PER_ROUND, StageResult, Volume, padded_round_len};
+use super::{MAX_RECORDS_PER_ROUND, ShardLogEnd, StageResult, Volume, padded_round_len};
 use crate::location::FrameLocation;
 use crate::record::{Entry, Promise, RECORD_BYTES};
 use crate::round::RoundBuilder;
@@ -29,8 +29,8 @@ pub(super) enum ReserveLoan {
 }
 
 impl ReserveLoan {
-    /// Infers at startup whether the last file was borrowed from the reserve. It was if it has no new frames and the
-    /// reserve is incomplete.
+    /// Infers at startup whether the last volume file was borrowed from the disk reserve. The file counts as borrowed
+    /// if it has no newly appended frames and the reserve is incomplete.
     pub fn detect(has_new_frames: bool, reserve: &Reserve) -> io::Result<Self> {
         Ok(if has_new_frames || reserve.leaves_room_for(0)? {
             Self::NotBorrowed
@@ -44,14 +44,14 @@ impl ReserveLoan {
 pub(super) struct SuspendedRound {
     round: RoundBuilder,
     frame_ranges: Vec<Option<(u64, u32)>>,
-    tails: HashMap<ShardId, LogTail>,
+    tails: HashMap<ShardId, ShardLogEnd>,
     promises: Vec<Promise>,
     doubts: Vec<(ShardId, Option<Seq>)>,
 }
 
 impl Volume {
-    /// Writes entries ahead of a round that is waiting for space, using the current file or, if `may_borrow`, a
-    /// borrowed one.
+    /// Writes `entries` ahead of any write that is waiting for disk space. Uses the current file or, if `may_borrow`, a
+    /// file borrowed from the disk reserve.
     ///
     /// # Errors
     /// See [`WriteError`]. After [`WriteError::NoSpace`] some entries may have been written.
@@ -89,17 +89,18 @@ impl Volume {
     ) -> Result<(), WriteError> {
         // Leave room in a borrowed file for the metadata records that must be rewritten before compacted files are
         // released.
-        let record_count = self.promises.len() + self.doubt_start_seqs.len() + 2 * self.log_tails.len();
-        let release_bytes = padded_round_len((record_count * RECORD_BYTES) as u64)
+        let record_count = self.promises.len() + self.doubt_start_seqs.len() + 2 * self.log_ends.len();
+        let metadata_headroom_bytes = padded_round_len((record_count * RECORD_BYTES) as u64)
             + self.config.file_bytes / STARTUP_SPACE_DIVISOR;
-        let is_used_up =
-            self.is_borrowed()? && !self.has_room_in_file(self.staged_round.padded_len() + release_bytes);
-        let commit_result = if is_used_up { Err(WriteError::NoSpace) } else { self.commit_round(locations) };
+        let is_borrowed_file_full = self.is_borrowed()?
+            && !self.has_room_in_file(self.staged_round.padded_len() + metadata_headroom_bytes);
+        let commit_result =
+            if is_borrowed_file_full { Err(WriteError::NoSpace) } else { self.commit_round(locations) };
         match commit_result {
             Err(WriteError::NoSpace) if may_borrow && self.reserve_loan != ReserveLoan::ThisProcess => {
                 let next_file_bytes = self.config.file_bytes;
                 let result = self
-                    .pool
+                    .file_pool
                     .borrow_from_reserve(next_file_bytes)
                     .and_then(|spare_name| self.roll_to(spare_name));
                 self.poison_if_fatal(result)?;
@@ -118,7 +119,7 @@ impl Volume {
     /// Returns whether the current file is still borrowed. The loan ends once the disk has space again.
     fn is_borrowed(&mut self) -> Result<bool, WriteError> {
         if self.reserve_loan != ReserveLoan::NotBorrowed
-            && self.pool.reserve().leaves_room_for(0).map_err(WriteError::Fatal)?
+            && self.file_pool.reserve().leaves_room_for(0).map_err(WriteError::Fatal)?
         {
             self.reserve_loan = ReserveLoan::NotBorrowed;
         }
@@ -126,11 +127,11 @@ impl Volume {
     }
 
     pub(super) fn suspend_round(&mut self) -> SuspendedRound {
-        let capacity = self.config.max_round_bytes.min(MAX_RECORDS_PER_ROUND * RECORD_BYTES);
+        let round_capacity_bytes = self.config.max_round_bytes.min(MAX_RECORDS_PER_ROUND * RECORD_BYTES);
         SuspendedRound {
-            round: std::mem::replace(&mut self.staged_round, RoundBuilder::new(capacity)),
+            round: std::mem::replace(&mut self.staged_round, RoundBuilder::new(round_capacity_bytes)),
             frame_ranges: std::mem::take(&mut self.staged_frame_ranges),
-            tails: std::mem::take(&mut self.staged_tails),
+            tails: std::mem::take(&mut self.staged_log_ends),
             promises: std::mem::take(&mut self.staged_promises),
             doubts: std::mem::take(&mut self.staged_doubts),
         }
@@ -140,6 +141,6 @@ impl Volume {
         self.discard_round();
         let SuspendedRound { round, frame_ranges, tails, promises, doubts } = suspended_round;
         (self.staged_round, self.staged_frame_ranges) = (round, frame_ranges);
-        (self.staged_tails, self.staged_promises, self.staged_doubts) = (tails, promises, doubts);
+        (self.staged_log_ends, self.staged_promises, self.staged_doubts) = (tails, promises, doubts);
     }
 }

@@ -8,20 +8,21 @@ use meridian_types::{Seq, ShardId};
 use super::error::WriteError;
 use super::file_cache::is_out_of_descriptors;
 use super::file_header::{FileHeader, file_name};
-use super::file_pool::has_leftovers;
+use super::file_pool::is_recycled_file;
 use super::recovery::WritePosition;
 use super::released::ReleasedFiles;
 use super::replay_point::{EMPTY_LOG_TAIL, ReplayPoint};
 use super::reserve_loan::ReserveLoan;
-use super::{LogTail, MAX_RECORDS_PER_ROUND, Volume};
+use super::{MAX_RECORDS_PER_ROUND, ShardLogEnd, Volume};
 use crate::disk::is_disk_full;
 use crate::invariants;
 use crate::record::Entry;
 
 impl Volume {
-    /// Switches to a new file. Its header is synced before the rename, and the rename before the first round.
+    /// Switches to a new volume file: syncs its header, renames the file, and syncs the rename before any entries are
+    /// written.
     pub(super) fn roll_file(&mut self) -> Result<(), WriteError> {
-        let spare_name = self.pool.take()?;
+        let spare_name = self.file_pool.take()?;
         self.roll_to(spare_name)?;
         self.reserve_loan = ReserveLoan::NotBorrowed;
         Ok(())
@@ -30,8 +31,8 @@ impl Volume {
     pub(super) fn roll_to(&mut self, spare_name: String) -> Result<(), WriteError> {
         self.zero_unused_space()?;
         let header = FileHeader {
-            number: self.next_file,
-            generation: self.next_file,
+            number: self.next_file_number,
+            generation: self.next_file_number,
             first_round: self.next_round,
             len: self.config.file_bytes,
             released_files: self.released_files.clone(),
@@ -45,7 +46,7 @@ impl Volume {
         });
         match result {
             Err(error) if is_disk_full(&error) || is_out_of_descriptors(&error) => {
-                self.pool.put_back(spare_name);
+                self.file_pool.put_back(spare_name);
                 return Err(WriteError::NoSpace);
             }
             other => other.map_err(WriteError::Fatal)?,
@@ -55,34 +56,34 @@ impl Volume {
         let file = self
             .files
             .cache()
-            .retry_on_fd_limit(|| self.disk.open_for_rounds(&name))
+            .retry_on_fd_limit(|| self.disk.open_for_synced_writes(&name))
             .map_err(WriteError::Fatal)?;
         let (file_number, byte_offset) = (header.number, header.data_start_byte());
         self.files.add(file_number, byte_offset);
-        self.first_rounds.insert(file_number, header.first_round);
-        self.next_file += 1;
+        self.first_round_by_file.insert(file_number, header.first_round);
+        self.next_file_number += 1;
         if let Some(replay_point) = self.replay_point_at(&header) {
             self.replay_points.push(replay_point);
         }
         let (generation, file_len, has_leftovers) =
-            (header.generation, self.config.file_bytes, has_leftovers(&spare_name));
+            (header.generation, self.config.file_bytes, is_recycled_file(&spare_name));
         self.write_position =
             Some(WritePosition { file_number, generation, file, byte_offset, file_len, has_leftovers });
         Ok(())
     }
 
-    /// Returns the replay point at the start of a new file, or `None` if the volume is damaged or a tail's location is
-    /// unknown.
+    /// Returns the replay point at the start of a new file. `None` if the volume is damaged or the location of a
+    /// shard's last frame is unknown.
     fn replay_point_at(&self, header: &FileHeader) -> Option<ReplayPoint> {
         // Include fully truncated logs, so that recovery from this point does not treat their old frames as valid.
-        let resolve_location = |(shard, tail): (&ShardId, &LogTail)| match tail.seq {
+        let resolve_location = |(shard, tail): (&ShardId, &ShardLogEnd)| match tail.seq {
             Seq::ZERO => Some((*shard, EMPTY_LOG_TAIL)),
             seq => Some((*shard, (seq, tail.location?))),
         };
-        let log_tails = self.log_tails.iter().map(resolve_location).collect::<Option<BTreeMap<_, _>>>();
+        let log_tails = self.log_ends.iter().map(resolve_location).collect::<Option<BTreeMap<_, _>>>();
         let log_tails = log_tails.filter(|_| self.is_clean)?;
         Some(ReplayPoint {
-            first_file: self.first_file,
+            first_file: self.first_file_number,
             start_file: header.number,
             generation: header.generation,
             first_round: header.first_round,
@@ -94,9 +95,9 @@ impl Volume {
     /// Releases compacted files and rolls to a new file. Their live frames must have been rewritten, and the index
     /// flushed.
     ///
-    /// First rewrites each shard's last promise, log end, doubt and `applied` seq. `files` pairs each file with the
-    /// last round seen in it; if it is empty, the volume only rolls. Returns the files that could be released, which
-    /// the caller recycles once they have no readers.
+    /// First rewrites each shard's metadata records: its epoch promise, log end, possibly lost frames and `applied`
+    /// seq. `files` pairs each file with the last write round that compaction saw in it; if `files` is empty, the
+    /// volume only rolls. Returns the released files, which the caller recycles once they have no readers.
     ///
     /// # Errors
     /// See [`WriteError`]. After [`WriteError::NoSpace`] nothing is released.
@@ -108,8 +109,8 @@ impl Volume {
         self.check_poison()?;
         let (mut released, mut released_files) = (self.released_files.clone(), Vec::new());
         for &(file, last_round) in files {
-            // Keep the file if it has writes that compaction did not see, or if damage hid a promise, because neither
-            // was rewritten.
+            // Keep the file if it has writes that compaction did not see, or if damage may have hidden an epoch
+            // promise. Releasing the file would lose that data.
             let rounds = self.round_range(file).filter(|rounds| rounds.1 == last_round);
             if self.shards_with_hidden_promise.is_empty()
                 && rounds.is_some_and(|rounds| released.add(file, rounds))
@@ -126,10 +127,10 @@ impl Volume {
         self.resume_round(suspended_round);
         result?;
         if !released_files.is_empty() {
-            self.pool.update_recycle_limit();
+            self.file_pool.update_recycle_limit();
         }
         for file in &released_files {
-            self.first_rounds.remove(file);
+            self.first_round_by_file.remove(file);
         }
         Ok(released_files)
     }
@@ -140,7 +141,7 @@ impl Volume {
         applied: &[(ShardId, Seq)],
     ) -> Result<(), WriteError> {
         let promises = self.promises.values().map(|promise| Entry::Promise(*promise));
-        let log_ends = self.log_tails.iter().filter(|_| invariants::must_rewrite_log_ends());
+        let log_ends = self.log_ends.iter().filter(|_| invariants::must_rewrite_log_ends());
         let log_ends = log_ends.map(|(shard, tail)| (*shard, tail.seq.next()));
         let log_ends = log_ends.map(|(shard, from)| Entry::Truncation { shard, from });
         let doubts = self
@@ -156,8 +157,8 @@ impl Volume {
                 write_result => write_result,
             }?;
         }
-        let previous_released = std::mem::replace(&mut self.released_files, released);
-        self.roll_to_release().inspect_err(|_| self.released_files = previous_released)
+        let previous_released_files = std::mem::replace(&mut self.released_files, released);
+        self.roll_to_release().inspect_err(|_| self.released_files = previous_released_files)
     }
 
     /// Returns live files that must be compacted because the file header's list of released ranges is almost full.
@@ -168,12 +169,12 @@ impl Volume {
 
     /// Returns the last seq of each known shard's log; 0 if it was fully truncated.
     pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
-        self.log_tails.iter().map(|(shard, tail)| (*shard, tail.seq)).collect()
+        self.log_ends.iter().map(|(shard, tail)| (*shard, tail.seq)).collect()
     }
 
     fn roll_to_release(&mut self) -> Result<(), WriteError> {
-        let (spare_name, loan) = match self.pool.take() {
-            Err(WriteError::NoSpace) => (self.pool.borrow_from_reserve(0), ReserveLoan::ThisProcess),
+        let (spare_name, loan) = match self.file_pool.take() {
+            Err(WriteError::NoSpace) => (self.file_pool.borrow_from_reserve(0), ReserveLoan::ThisProcess),
             taken => (taken, ReserveLoan::NotBorrowed),
         };
         let roll_result = spare_name.and_then(|spare_name| self.roll_to(spare_name));
@@ -183,11 +184,11 @@ impl Volume {
 
     /// Returns the first and last round of a sealed file, or `None` if they are unknown.
     fn round_range(&self, file: u64) -> Option<(u64, u64)> {
-        let first_round = *self.first_rounds.get(&file)?;
+        let first_round = *self.first_round_by_file.get(&file)?;
         if self.write_position.as_ref().is_none_or(|position| position.file_number == file) {
             return None;
         }
-        let next_file_round = self.first_rounds.range(file + 1..).next().map(|(_, round)| *round)?;
+        let next_file_round = self.first_round_by_file.range(file + 1..).next().map(|(_, round)| *round)?;
         let last_round = self
             .released_files
             .next_released_round(first_round + 1)

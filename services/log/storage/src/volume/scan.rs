@@ -7,9 +7,9 @@ use meridian_types::ShardId;
 use super::file_header::{FileHeader, FileHeaderError};
 use crate::aligned::BLOCK_BYTES;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::identity::Secret;
+use crate::identity::VolumeSecret;
 use crate::location::FrameLocation;
-use crate::record::{RECORD_BYTES, RECORD_KIND_MIN, Record};
+use crate::record::{RECORD_BYTES, RECORD_KIND_MIN, VolumeRecord};
 use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundHeader};
 
 /// The parsed contents of a volume file.
@@ -42,19 +42,20 @@ pub enum ScannedEntry {
         is_intact: bool,
     },
     /// Any record except Moved, which is reported as `is_moved` on its frame.
-    Record(Record),
+    Record(VolumeRecord),
 }
 
 impl ScannedFile {
     /// Parses the contents of file `number`.
-    pub fn parse(bytes: &[u8], secret: &Secret, number: u64) -> Self {
+    pub fn parse(bytes: &[u8], secret: &VolumeSecret, number: u64) -> Self {
         let header = FileHeader::find(bytes, secret, number);
         let (generation, mut byte_offset) = header
             .as_ref()
             .map_or((number, BLOCK_BYTES), |header| (header.generation, header.data_start_byte() as usize));
         let mut rounds = Vec::new();
         while byte_offset < bytes.len() {
-            // Rounds of another generation are leftovers from before the file was recycled.
+            // Skip blocks whose header has another file generation. They are stale data from before the file was
+            // recycled.
             let Ok(round) =
                 RoundHeader::decode(&bytes[byte_offset..], secret, generation, byte_offset as u64)
             else {
@@ -72,12 +73,12 @@ impl ScannedEntry {
     pub fn shard(&self) -> ShardId {
         match self {
             Self::Frame { header, .. } => header.shard_id(),
-            Self::Record(Record::Promise(promise)) => promise.shard,
+            Self::Record(VolumeRecord::Promise(promise)) => promise.shard,
             Self::Record(
-                Record::Truncation { shard, .. }
-                | Record::Moved { shard, .. }
-                | Record::Doubt { shard, .. }
-                | Record::Applied { shard, .. },
+                VolumeRecord::Truncation { shard, .. }
+                | VolumeRecord::Moved { shard, .. }
+                | VolumeRecord::Doubt { shard, .. }
+                | VolumeRecord::Applied { shard, .. },
             ) => *shard,
         }
     }
@@ -94,7 +95,13 @@ impl ScannedRound {
         u64::from(self.header.entry_count).saturating_sub(self.entries.len() as u64)
     }
 
-    fn parse(bytes: &[u8], byte_offset: usize, header: RoundHeader, secret: &Secret, file: u64) -> Self {
+    fn parse(
+        bytes: &[u8],
+        byte_offset: usize,
+        header: RoundHeader,
+        secret: &VolumeSecret,
+        file: u64,
+    ) -> Self {
         let body_start = byte_offset + ROUND_HEADER_BYTES;
         let body_end = body_start.saturating_add(header.body_len as usize).min(bytes.len());
         let body = &bytes[body_start..body_end];
@@ -121,16 +128,19 @@ fn parse_entries(
             else {
                 break;
             };
-            let len = header.frame_len();
+            let frame_len = header.frame_len();
             let is_intact = round_is_intact
-                || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..len]) == header.payload_crc;
-            let location =
-                FrameLocation { file_number, byte_offset: body_offset + byte_offset as u64, len: len as u32 };
+                || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..frame_len]) == header.payload_crc;
+            let location = FrameLocation {
+                file_number,
+                byte_offset: body_offset + byte_offset as u64,
+                len: frame_len as u32,
+            };
             entries.push(ScannedEntry::Frame { header, location, is_moved, is_intact });
-            (is_moved, byte_offset) = (false, byte_offset + len);
+            (is_moved, byte_offset) = (false, byte_offset + frame_len);
         } else {
-            let Ok(record) = Record::decode(remaining_bytes) else { break };
-            is_moved = matches!(record, Record::Moved { .. });
+            let Ok(record) = VolumeRecord::decode(remaining_bytes) else { break };
+            is_moved = matches!(record, VolumeRecord::Moved { .. });
             if !is_moved {
                 entries.push(ScannedEntry::Record(record));
             }

@@ -1,8 +1,8 @@
 //! Caches spans (large aligned chunks of volume files), read with direct I/O, for readers that are far behind.
 //!
-//! A link reads one shard's frames and then the other shards' frames between them. The log is written with direct I/O,
-//! so going through the page cache would fill, copy and discard each page. Unsynced data is never cached, and
-//! [`SpanCache::evict_if_idle`] frees the memory.
+//! Shards are interleaved in a file, and a mirror link reads them one after another, so each span is used several
+//! times. The log is written with direct I/O, so going through the page cache would fill, copy and discard each page.
+//! Unsynced data is never cached, and [`SpanCache::evict_if_idle`] frees the memory.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,13 +40,14 @@ struct CachedSpan {
 impl SpanCache {
     /// Creates a cache for volume files of size `file_bytes`.
     pub fn new(file_bytes: u64) -> Self {
-        let block = BLOCK_BYTES as u64;
-        let span_bytes = (file_bytes / MIN_SPANS_PER_FILE / block * block).clamp(block, MAX_SPAN_BYTES);
+        let block_bytes = BLOCK_BYTES as u64;
+        let span_bytes =
+            (file_bytes / MIN_SPANS_PER_FILE / block_bytes * block_bytes).clamp(block_bytes, MAX_SPAN_BYTES);
         let (cached_spans, buffer_pool, prefetch_target) = Default::default();
         Self { span_bytes, cached_spans, buffer_pool, prefetch_target, recently_used: AtomicBool::new(false) }
     }
 
-    /// Returns a span, or `None` if it is not fully synced or cannot be read.
+    /// Returns a span (an aligned chunk of a volume file), or `None` if it is not fully synced or cannot be read.
     pub fn get(&self, file_number: u64, span_number: u64, volume_file: &VolumeFile) -> Option<Bytes> {
         let start_byte = span_number.checked_mul(self.span_bytes)?;
         if start_byte.checked_add(self.span_bytes)? > volume_file.synced_len() {
@@ -54,19 +55,17 @@ impl SpanCache {
         }
         self.recently_used.store(true, Ordering::Relaxed);
         let bytes = {
-            let mut cached = self.cached_spans.lock();
-            let position = cached
+            let mut cached_spans = self.cached_spans.lock();
+            let cache_index = cached_spans
                 .iter()
                 .position(|span| (span.file_number, span.span_number) == (file_number, span_number));
-            let span = position.and_then(|index| cached.remove(index)).unwrap_or_else(|| CachedSpan {
-                file_number,
-                span_number,
-                bytes: Arc::default(),
-            });
+            let span = cache_index
+                .and_then(|index| cached_spans.remove(index))
+                .unwrap_or_else(|| CachedSpan { file_number, span_number, bytes: Arc::default() });
             let bytes = Arc::clone(&span.bytes);
-            cached.push_back(span);
-            if cached.len() > MAX_CACHED_SPANS {
-                cached.pop_front();
+            cached_spans.push_back(span);
+            if cached_spans.len() > MAX_CACHED_SPANS {
+                cached_spans.pop_front();
             }
             bytes
         };

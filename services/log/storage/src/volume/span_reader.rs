@@ -14,7 +14,8 @@ use crate::location::FrameLocation;
 /// Reads a sequence of nearby frames; created by [`VolumeReader::span_reader`].
 pub struct SpanReader {
     reader: VolumeReader,
-    /// Spans used so far: file, span number, and the bytes if the read succeeded.
+    /// The spans (aligned file chunks) read so far, as file number, span number and contents. The contents are `None`
+    /// if the read failed.
     spans: Vec<(u64, u64, Option<Bytes>)>,
 }
 

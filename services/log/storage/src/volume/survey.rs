@@ -10,16 +10,16 @@ use super::recovery::{Recovered, Recovery};
 use super::released::ReleasedFiles;
 use super::replay_point::ReplayPoint;
 use crate::disk::{Disk, ReadOnlyDisk};
-use crate::identity::{DiskIdentity, Secret, VOLUME_MARKER_FILE};
+use crate::identity::{DiskIdentity, VOLUME_MARKER_FILE, VolumeSecret};
 
 /// The files found in a volume's directory.
 pub(super) struct DirListing {
     pub identity: DiskIdentity,
-    /// Whether the marker shows that the directory has had volume files.
+    /// Whether a marker file shows that the directory has held volume files before.
     pub has_volume_marker: bool,
     /// Numbers of the unreleased files, in ascending order.
     pub file_numbers: Vec<u64>,
-    /// Released files that still exist.
+    /// Numbers of the files that compaction has released but that are still on disk.
     pub awaiting_removal: Vec<u64>,
     pub released_files: ReleasedFiles,
 }
@@ -28,13 +28,13 @@ impl DirListing {
     /// Lists the directory. Fails if it has lost all its volume files.
     pub fn read(disk: &dyn Disk) -> Result<Self, VolumeError> {
         let identity = DiskIdentity::read(disk)?;
-        let names = disk.list().map_err(|source| VolumeError::Io {
+        let file_names = disk.list().map_err(|source| VolumeError::Io {
             action: "list",
             name: "the data directory".into(),
             source,
         })?;
-        let has_volume_marker = names.iter().any(|name| name == VOLUME_MARKER_FILE);
-        let mut file_numbers: Vec<u64> = names.iter().filter_map(|name| file_number(name)).collect();
+        let has_volume_marker = file_names.iter().any(|name| name == VOLUME_MARKER_FILE);
+        let mut file_numbers: Vec<u64> = file_names.iter().filter_map(|name| file_number(name)).collect();
         file_numbers.sort_unstable();
         if has_volume_marker && file_numbers.is_empty() {
             return Err(VolumeError::FilesMissing);
@@ -60,13 +60,13 @@ pub fn survey(
     let disk: Arc<dyn Disk> = disk.clone();
     let DirListing { identity, file_numbers, released_files, .. } = DirListing::read(&*disk)?;
     let secret = &identity.secret;
-    let outcome =
+    let recovery_outcome =
         Recovery::run(&disk, secret, &file_numbers, &released_files, replay_point, applied_seq_of, on_file)?;
-    Ok(outcome.recovered)
+    Ok(recovery_outcome.recovered)
 }
 
 /// Returns the released files listed in the newest readable header.
-pub(crate) fn read_released_files(disk: &dyn Disk, secret: &Secret, numbers: &[u64]) -> ReleasedFiles {
+pub(crate) fn read_released_files(disk: &dyn Disk, secret: &VolumeSecret, numbers: &[u64]) -> ReleasedFiles {
     let read_header =
         |number: &u64| FileHeader::read(&*disk.open(&file_name(*number)).ok()?, secret, *number);
     numbers.iter().rev().find_map(read_header).map(|header| header.released_files).unwrap_or_default()

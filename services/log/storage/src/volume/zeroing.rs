@@ -1,7 +1,8 @@
-//! Estimates whether zeroing files in advance pays off while rounds are large.
+//! Estimates whether zeroing volume files in advance pays off while writes are large.
 //!
-//! On some disks, writing to unwritten blocks runs at a third of the normal rate. On most it hardly matters, and
-//! zeroing would use half the bandwidth. Zeroing counts as worthwhile only once all three costs have been measured.
+//! On some disks, writing to unwritten blocks runs at a third of the normal rate. On most disks the difference is
+//! small, and zeroing would use half the bandwidth. Zeroing counts as worthwhile only once all three costs in
+//! [`ZeroingBenefit`] have been measured.
 
 use std::time::Duration;
 
@@ -25,9 +26,9 @@ struct AverageCost(Option<f64>);
 
 impl AverageCost {
     fn add(&mut self, bytes: u64, elapsed: Duration) {
-        let sample = elapsed.as_secs_f64() / (bytes as f64).max(1.0);
-        self.0 = Some(self.0.map_or(sample, |average| {
-            average + (sample.min(average * OUTLIER_FACTOR) - average) * SAMPLE_WEIGHT
+        let secs_per_byte = elapsed.as_secs_f64() / (bytes as f64).max(1.0);
+        self.0 = Some(self.0.map_or(secs_per_byte, |average| {
+            average + (secs_per_byte.min(average * OUTLIER_FACTOR) - average) * SAMPLE_WEIGHT
         }));
     }
 }
@@ -60,14 +61,18 @@ mod tests {
     use super::*;
 
     /// Measures a simulated disk with the given write rates in MB/s.
-    fn simulate(zeroed_write: f64, preallocated_write: f64, zeroing_mb_per_sec: f64) -> ZeroingBenefit {
+    fn simulate_disk(
+        zeroed_mb_per_sec: f64,
+        preallocated_mb_per_sec: f64,
+        zeroing_mb_per_sec: f64,
+    ) -> ZeroingBenefit {
         let time_per_mb = |rate: f64| Duration::from_secs_f64(1.0 / rate);
         let mut benefit = ZeroingBenefit::default();
         for round in 0..200 {
             let stall_factor = if round % 40 == 9 { 50 } else { 1 };
             assert!(round > 0 || !benefit.is_worthwhile());
-            benefit.record_round(true, 1_000_000, time_per_mb(zeroed_write) * stall_factor);
-            benefit.record_round(false, 1_000_000, time_per_mb(preallocated_write));
+            benefit.record_round(true, 1_000_000, time_per_mb(zeroed_mb_per_sec) * stall_factor);
+            benefit.record_round(false, 1_000_000, time_per_mb(preallocated_mb_per_sec));
             benefit.record_zeroing(1_000_000, time_per_mb(zeroing_mb_per_sec));
         }
         benefit
@@ -75,8 +80,8 @@ mod tests {
 
     #[test]
     fn zeroing_pays_only_if_unwritten_blocks_are_slow() {
-        assert!(simulate(1180.0, 400.0, 1000.0).is_worthwhile());
-        assert!(!simulate(1180.0, 900.0, 1000.0).is_worthwhile());
-        assert!(!simulate(400.0, 1180.0, 400.0).is_worthwhile());
+        assert!(simulate_disk(1180.0, 400.0, 1000.0).is_worthwhile());
+        assert!(!simulate_disk(1180.0, 900.0, 1000.0).is_worthwhile());
+        assert!(!simulate_disk(400.0, 1180.0, 400.0).is_worthwhile());
     }
 }

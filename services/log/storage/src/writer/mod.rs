@@ -28,7 +28,7 @@ use inline::InlineWriter;
 use round_writer::RoundWriter;
 
 /// Old data in recycled files is erased once no file has been filled for this long.
-const LEFTOVER_ERASE_DELAY: Duration = Duration::from_secs(5);
+const STALE_DATA_ERASE_DELAY: Duration = Duration::from_secs(5);
 
 /// Timing settings of the writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,8 @@ impl std::fmt::Debug for Submission {
 /// The result of a synced submission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flushed {
-    /// One location per entry. `None` for records, and for frames skipped because of a later queued truncation.
+    /// The disk location of each entry. `None` for metadata records, and for frames that were not written because a
+    /// queued truncation drops them.
     pub locations: Vec<Option<FrameLocation>>,
 }
 
@@ -95,7 +96,7 @@ impl std::fmt::Debug for WriterHandle {
 struct Shared {
     /// Held while writing; lock it before `queue`. `None` once the writer has stopped and closed the volume.
     round_writer: Mutex<Option<RoundWriter>>,
-    queue: Mutex<Queue>,
+    queue: Mutex<SubmissionQueue>,
     /// Wakes the writer thread.
     writer_wakeup: Condvar,
     queued_bytes: AtomicU64,
@@ -106,7 +107,7 @@ struct Shared {
 }
 
 #[derive(Default)]
-struct Queue {
+struct SubmissionQueue {
     submissions: VecDeque<Submission>,
     /// Total encoded size of `submissions`.
     total_bytes: u64,
@@ -121,7 +122,7 @@ struct Queue {
     stopped: bool,
 }
 
-impl Queue {
+impl SubmissionQueue {
     fn take(&mut self) -> VecDeque<Submission> {
         self.total_bytes = 0;
         std::mem::take(&mut self.submissions)
@@ -140,7 +141,7 @@ impl VolumeWriter {
         on_fatal: Box<dyn Fn(io::Error) + Send + Sync>,
     ) -> io::Result<(WriterHandle, JoinHandle<()>)> {
         let shared = Arc::new(Shared {
-            pool: volume.pool(),
+            pool: volume.file_pool(),
             replay_points: volume.replay_points(),
             round_writer: Mutex::new(Some(RoundWriter::new(volume))),
             queue: Mutex::default(),
@@ -163,7 +164,7 @@ impl VolumeWriter {
                 .name("volume-reserve".into())
                 .spawn(move || shared.pool.reserve().maintain())?
         };
-        let writer = move || {
+        let writer_thread_main = move || {
             let result = run_writer(&shared, config);
             shared.close();
             shared.pool.reserve().stop();
@@ -174,7 +175,7 @@ impl VolumeWriter {
             // reported.
             let _ = (pool_thread.join(), reserve_thread.join());
         };
-        let thread = thread::Builder::new().name("volume-writer".into()).spawn(writer)?;
+        let thread = thread::Builder::new().name("volume-writer".into()).spawn(writer_thread_main)?;
         Ok((handle, thread))
     }
 }
@@ -187,14 +188,14 @@ impl WriterHandle {
 
     /// Queues a submission without blocking. Callers apply backpressure using [`WriterHandle::queued_bytes`].
     pub fn submit(&self, submission: Submission) {
-        let bytes = submission.entries.iter().map(|entry| entry.encoded_len() as u64).sum();
+        let submission_bytes = submission.entries.iter().map(|entry| entry.encoded_len() as u64).sum();
         let mut queue = self.shared.queue.lock();
         if queue.stopping || queue.stopped {
             return; // the submission is dropped without calling `on_flushed`
         }
-        self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.shared.queued_bytes.fetch_add(submission_bytes, Ordering::Relaxed);
         queue.submissions.push_back(submission);
-        queue.total_bytes += bytes;
+        queue.total_bytes += submission_bytes;
         let round_bytes = queue.total_bytes;
         let inline_notifier = queue.inline_writer.notifier_for(round_bytes);
         drop(queue);
@@ -255,9 +256,9 @@ impl WriterHandle {
         self.shared.pool.reserve().with_free_space(write)
     }
 
-    /// Rolls to a new file and releases `files`, into which no durable index may point. `applied` holds each shard's
-    /// applied seq. Returns the released files, to pass to [`WriterHandle::recycle`], or `None` if this is not possible
-    /// now.
+    /// Rolls to a new file and releases the compacted `files`. The flushed index must no longer refer to them.
+    /// `applied` holds each shard's applied seq. Returns the released files, to pass to [`WriterHandle::recycle`], or
+    /// `None` if the disk is full or the writer has stopped.
     ///
     /// # Errors
     /// Fails if the disk fails. The writer thread then ends the process.
@@ -266,7 +267,7 @@ impl WriterHandle {
         match round_writer.as_mut().map(|writer_state| writer_state.release(files, applied)) {
             None | Some(Err(WriteError::NoSpace)) => Ok(None),
             Some(Ok(released)) => Ok(Some(released)),
-            Some(Err(error)) => Err(into_io(error)),
+            Some(Err(error)) => Err(into_io_error(error)),
         }
     }
 
@@ -288,7 +289,7 @@ impl WriterHandle {
         {
             None | Some(Err(WriteError::NoSpace)) => Ok(None),
             Some(Ok(locations)) => Ok(Some(locations)),
-            Some(Err(error)) => Err(into_io(error)),
+            Some(Err(error)) => Err(into_io_error(error)),
         }
     }
 
@@ -297,7 +298,7 @@ impl WriterHandle {
         self.shared.round_writer.lock().as_ref().and_then(RoundWriter::files_blocking_release)
     }
 
-    /// Returns the synced [`Volume::log_ends`]; empty once the writer has stopped.
+    /// Returns the last synced seq of each shard's log. Empty once the writer has stopped.
     pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
         self.shared.round_writer.lock().as_ref().map(RoundWriter::log_ends).unwrap_or_default()
     }
@@ -370,7 +371,12 @@ impl Shared {
 
     /// Waits for submissions, but at most `idle_delay` if the last write still needs an empty round to confirm its
     /// sync.
-    fn wait(&self, mut queue: MutexGuard<'_, Queue>, last_round_is_empty: bool, idle_delay: Duration) {
+    fn wait_for_work(
+        &self,
+        mut queue: MutexGuard<'_, SubmissionQueue>,
+        last_round_is_empty: bool,
+        idle_delay: Duration,
+    ) {
         if last_round_is_empty {
             queue.is_parked = true;
             self.writer_wakeup.wait(&mut queue);
@@ -394,7 +400,7 @@ fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
         if !nothing_to_do {
             writer_state.enqueue_all(queue.take());
             drop(queue);
-            match writer_state.write(shared) {
+            match writer_state.write_next_round(shared) {
                 Ok(()) => {}
                 Err(WriteError::NoSpace) => {
                     // Release the lock so that compaction can write and free space.
@@ -405,7 +411,7 @@ fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
                     thread::sleep(config.full_retry_interval);
                     continue;
                 }
-                Err(error) => return Err(into_io(error)),
+                Err(error) => return Err(into_io_error(error)),
             }
             shared.queue.lock().last_write_at = Some(Instant::now());
             continue;
@@ -417,7 +423,7 @@ fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
         {
             // Do not hold the queue lock during disk I/O.
             drop(queue);
-            writer_state.write_idle()?;
+            writer_state.write_idle_round()?;
             if is_stopping {
                 return Ok(());
             }
@@ -425,12 +431,12 @@ fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
             continue;
         }
         drop(round_writer);
-        shared.wait(queue, last_round_is_empty, config.idle_delay);
+        shared.wait_for_work(queue, last_round_is_empty, config.idle_delay);
     }
 }
 
 /// Converts a disk failure or a caller bug, both fatal, into the writer thread's exit error.
-fn into_io(error: WriteError) -> io::Error {
+fn into_io_error(error: WriteError) -> io::Error {
     match error {
         WriteError::Fatal(error) => error,
         other => io::Error::other(other),
@@ -446,7 +452,7 @@ fn run_pool_filler(shared: &Shared, config: WriterConfig, on_fatal: &(dyn Fn(io:
             (filled_files, last_fill_at) = (shared.pool.filled_count(), Instant::now());
         }
         let mut result = Ok(());
-        if last_fill_at.elapsed() >= LEFTOVER_ERASE_DELAY {
+        if last_fill_at.elapsed() >= STALE_DATA_ERASE_DELAY {
             last_fill_at = Instant::now();
             result = shared.round_writer.lock().as_mut().map_or(Ok(()), RoundWriter::erase_leftovers);
             // Delete the files outside the writer's lock, so that writes are not delayed.

@@ -9,7 +9,7 @@ use std::time::Instant;
 use meridian_types::{Seq, ShardId};
 
 use super::inline::MAX_INLINE_BYTES;
-use super::{Flushed, Shared, Submission, into_io};
+use super::{Flushed, Shared, Submission, into_io_error};
 use crate::location::FrameLocation;
 use crate::record::Entry;
 use crate::volume::{StageResult, Volume, WriteError};
@@ -46,17 +46,17 @@ impl RoundWriter {
         self.pending_submissions.is_empty()
     }
 
-    /// Returns whether an empty round follows the last round with entries.
+    /// Returns whether the last write round was an empty one, which proves that the write before it was synced.
     pub fn last_round_is_empty(&self) -> bool {
         self.volume.last_round_is_empty()
     }
 
-    /// Writes an empty round as proof that the previous write was synced. A full disk is ignored, because any later
-    /// write proves that too.
-    pub fn write_idle(&mut self) -> io::Result<()> {
+    /// Appends a write round without entries, as proof that the previous write was synced. A full disk is ignored,
+    /// because any later write gives the same proof.
+    pub fn write_idle_round(&mut self) -> io::Result<()> {
         match self.volume.write_idle_round() {
             Ok(_) | Err(WriteError::NoSpace) => Ok(()),
-            Err(error) => Err(into_io(error)),
+            Err(error) => Err(into_io_error(error)),
         }
     }
 
@@ -69,9 +69,9 @@ impl RoundWriter {
         self.volume.release(files, applied)
     }
 
-    /// See [`Volume::erase_current_leftovers`].
+    /// See [`Volume::erase_current_recycled_data`].
     pub fn erase_leftovers(&mut self) -> Result<(), WriteError> {
-        self.volume.erase_current_leftovers()
+        self.volume.erase_current_recycled_data()
     }
 
     /// See [`Volume::write_priority_entries`].
@@ -141,20 +141,20 @@ impl RoundWriter {
         let submissions = queue.take();
         drop(queue);
         self.enqueue_all(submissions);
-        let start = Instant::now();
-        let result = self.write(shared);
+        let started_at = Instant::now();
+        let result = self.write_next_round(shared);
         let ended_at = Instant::now();
         let mut queue = shared.queue.lock();
-        queue.inline_writer.record_round(ended_at - start, ended_at);
+        queue.inline_writer.record_round(ended_at - started_at, ended_at);
         queue.last_write_at = Some(ended_at);
         // Wake the writer thread if it must retry, report a failure, write more, or start its idle timer.
         result.is_err() || !self.is_drained() || !queue.submissions.is_empty() || queue.is_parked
     }
 
     /// Writes one round and completes the finished submissions. Call it again after [`WriteError::NoSpace`].
-    pub fn write(&mut self, shared: &Shared) -> Result<(), WriteError> {
+    pub fn write_next_round(&mut self, shared: &Shared) -> Result<(), WriteError> {
         if self.volume.staged_bytes() == 0 {
-            self.stage()?;
+            self.stage_entries()?;
         }
         let is_empty_round = self.volume.staged_bytes() == 0;
         self.round_locations.clear();
@@ -171,7 +171,7 @@ impl RoundWriter {
         Ok(())
     }
 
-    fn stage(&mut self) -> Result<(), WriteError> {
+    fn stage_entries(&mut self) -> Result<(), WriteError> {
         for pending in &mut self.pending_submissions {
             while let Some(entry) = pending.submission.entries.get(pending.next_entry) {
                 if !pending.is_skipped(pending.next_entry)
@@ -185,7 +185,8 @@ impl RoundWriter {
         Ok(())
     }
 
-    /// Assigns the round's locations and runs the callbacks of finished submissions.
+    /// Gives each pending submission the disk locations of its newly written entries, and runs the callbacks of
+    /// finished submissions.
     fn complete_submissions(&mut self, shared: &Shared) {
         let mut round_locations = self.round_locations.drain(..);
         for pending in &mut self.pending_submissions {

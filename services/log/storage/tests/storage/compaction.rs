@@ -47,7 +47,7 @@ struct Harness {
     seed: u64,
     rng: StdRng,
     disk: SimDisk,
-    kv: Arc<MemoryKeyValue>,
+    kv_store: Arc<MemoryKeyValue>,
     index: Index,
     replay_points: PendingReplayPoints,
     /// Every frame ever synced, in seq order.
@@ -67,27 +67,33 @@ fn retained_data_survives_compaction_and_power_cuts() {
             if harness.rng.random_bool(0.5) {
                 harness.index.flush().expect("a flush");
             }
-            let losses = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom];
-            let loss = losses[harness.rng.random_range(0..3)];
-            harness.crash(Some(loss));
+            let power_loss_modes = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom];
+            let power_loss = power_loss_modes[harness.rng.random_range(0..3)];
+            harness.crash(Some(power_loss));
         }
         let mut volume = harness.recover();
         harness.append(&mut volume).expect("append");
         coverage = harness.coverage;
     }
     let Coverage {
-        compacted_files: result,
+        compacted_files,
         released_files,
         reused_files,
         recoveries_without_index,
         partial_recoveries: files_skipped,
         frames_read,
     } = coverage;
-    let counts =
-        [result, released_files, reused_files as u64, recoveries_without_index, files_skipped, frames_read];
+    let coverage_counts = [
+        compacted_files,
+        released_files,
+        reused_files as u64,
+        recoveries_without_index,
+        files_skipped,
+        frames_read,
+    ];
     assert!(
-        std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > SEED_COUNT / 2),
-        "{counts:?}"
+        std::env::var("MERIDIAN_SEED").is_ok() || coverage_counts.iter().all(|count| *count > SEED_COUNT / 2),
+        "{coverage_counts:?}"
     );
 }
 
@@ -95,7 +101,7 @@ fn retained_data_survives_compaction_and_power_cuts() {
 #[test]
 fn survives_crash_at_each_compaction_step() {
     let seed = seeds().start;
-    for loss in [None, Some(PowerLoss::KeepNone), Some(PowerLoss::KeepRandom)] {
+    for power_loss in [None, Some(PowerLoss::KeepNone), Some(PowerLoss::KeepRandom)] {
         for step in 1.. {
             let mut harness = Harness::new(seed, Coverage::default());
             let mut volume = harness.recover();
@@ -104,7 +110,7 @@ fn survives_crash_at_each_compaction_step() {
                 harness.append_then_truncate(&mut volume).expect("append and truncate");
             }
             harness.trim(TRIMMED_STREAM, 20);
-            harness.disk.crash_at(harness.disk.ops() + step);
+            harness.disk.crash_at(harness.disk.op_count() + step);
             let result = harness.compact(&mut volume, 1);
             if !harness.disk.crashed() {
                 assert!(
@@ -114,12 +120,12 @@ fn survives_crash_at_each_compaction_step() {
                 break;
             }
             drop(volume);
-            harness.crash(loss);
+            harness.crash(power_loss);
             let mut volume = harness.recover();
             harness.append(&mut volume).expect("append");
             harness.compact(&mut volume, 1).expect("compact");
             drop(volume);
-            harness.crash(loss);
+            harness.crash(power_loss);
             harness.recover();
         }
     }
@@ -144,7 +150,8 @@ fn compaction_bounds_volume_size() {
     assert!(stored_bytes < 3 * live_bytes + 8 * CONFIG.file_bytes, "{stored_bytes} bytes hold {live_bytes}");
 }
 
-/// A replica removed from its set may hold frames that are never applied. Once truncated, they do not pin a file.
+/// A replica that was removed from its replica set may hold frames that are never applied. Once truncated, those frames
+/// must not block their file's compaction.
 #[test]
 fn truncated_frames_do_not_pin_file() {
     let mut harness = Harness::new(7, Coverage::default());
@@ -167,7 +174,8 @@ fn truncated_frames_do_not_pin_file() {
     assert!(harness.recover().log_ends().get(&removed_shard()).is_none_or(|end| *end == Seq::ZERO));
 }
 
-/// A replay point that waits for frames which were truncated is never saved, but must not block later points.
+/// A replay point (where recovery may start) is never saved if frames before it were truncated instead of applied. It
+/// must not block later replay points.
 #[test]
 fn truncated_frames_do_not_block_replay_points() {
     for files in [1, 300] {
@@ -180,23 +188,23 @@ fn truncated_frames_do_not_block_replay_points() {
         }
         let replay_points = volume.replay_points();
         replay_points.save_to(&harness.index, false).expect("an index");
-        let files_skipped = |harness: &Harness| {
+        let count_skipped_files = |harness: &Harness| {
             let saved_point = ReplayPoint::load(&harness.index).expect("an index");
             harness.open(saved_point.as_ref()).1.files_skipped
         };
-        assert_eq!(files_skipped(&harness), 0, "it may yet be committed");
+        assert_eq!(count_skipped_files(&harness), 0, "it may yet be committed");
         volume
             .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
             .expect("write truncation");
         volume.release(&[], &[]).expect("roll to a new file");
         replay_points.save_to(&harness.index, false).expect("an index");
-        assert_eq!(files_skipped(&harness), files + 1);
+        assert_eq!(count_skipped_files(&harness), files + 1);
         assert_eq!(replay_points.pending_count(), 0, "earlier replay points are obsolete");
     }
 }
 
-/// A recovery that starts after a truncation still knows of it: the truncated frames pin no file, and do not reappear
-/// when the record's file is released.
+/// Recovery remembers a truncation even if it skips the file with the truncation record. The truncated frames must
+/// neither block compaction nor reappear.
 #[test]
 fn truncation_survives_restart_at_replay_point() {
     let mut harness = Harness::new(7, Coverage::default());
@@ -220,14 +228,17 @@ fn truncation_survives_restart_at_replay_point() {
     let (mut volume, recovered) = harness.open(saved_point.as_ref());
     assert_eq!(recovered.files_skipped, 2);
     let reader = volume.reader();
-    let compaction = |file, ends: &BTreeMap<ShardId, Seq>| {
+    let plan_compaction = |file, ends: &BTreeMap<ShardId, Seq>| {
         let scanned_file = reader.scan(file).expect("scan file").expect("a file");
         Compaction::plan(&scanned_file, ends, &harness.index, &reader).expect("plan compaction")
     };
-    assert!(compaction(frame_file, &BTreeMap::new()).is_none(), "a writer that has ended knows of no log");
-    assert!(compaction(frame_file, &volume.log_ends()).is_some(), "it is held for ever");
+    assert!(
+        plan_compaction(frame_file, &BTreeMap::new()).is_none(),
+        "a writer that has ended knows of no log"
+    );
+    assert!(plan_compaction(frame_file, &volume.log_ends()).is_some(), "it is held for ever");
     let last_round =
-        compaction(truncation_file, &volume.log_ends()).expect("records alone").last_round_number();
+        plan_compaction(truncation_file, &volume.log_ends()).expect("records alone").last_round_number();
     let released = volume.release(&[(truncation_file, last_round)], &[]).expect("release file");
     assert_eq!(released, [truncation_file]);
     volume.recycle(truncation_file).expect("recycle file");
@@ -239,8 +250,8 @@ fn truncation_survives_restart_at_replay_point() {
     );
 }
 
-/// A checkpoint may cover a released frame and the next one, whose file still exists. The surviving frame's chain hash
-/// then does not follow from the truncated frame before it, which must not count as damage.
+/// A checkpoint frame may replace two frames of which only the first was deleted from disk. The second frame's chain
+/// hash then does not match the frame before it on disk, which must not count as damage.
 #[test]
 fn checkpoint_may_cover_frame_still_on_disk() {
     let mut harness = Harness::new(7, Coverage::default());
@@ -258,8 +269,8 @@ fn checkpoint_may_cover_frame_still_on_disk() {
     volume.write_round(&[truncation, Entry::Frame(first_frame)]).expect("write truncation");
     volume.release(&[], &[]).expect("roll to a new file");
     let last_round = volume.next_round() - 1;
-    let result = [Entry::Frame(second_frame), Entry::Moved(checkpoint.to_checkpoint())];
-    let locations = volume.write_round(&result).expect("write round");
+    let entries = [Entry::Frame(second_frame), Entry::Moved(checkpoint.to_checkpoint())];
+    let locations = volume.write_round(&entries).expect("write round");
     assert_eq!(
         volume.release(&[(truncation_file, last_round)], &[]).expect("release file"),
         [truncation_file]
@@ -274,7 +285,7 @@ fn checkpoint_may_cover_frame_still_on_disk() {
     assert_eq!(recovered_shard.frames, [(Seq(1), locations[1].expect("a place"))], "the checkpoint alone");
 }
 
-/// Returns a shard whose local replica was removed from its set.
+/// Returns a shard whose local replica was removed from the replica set.
 fn removed_shard() -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(SHARD_COUNT) }
 }
@@ -297,11 +308,11 @@ impl Harness {
         let disk = SimDisk::new(seed);
         let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
         DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
-        let kv = Arc::new(MemoryKeyValue::new());
-        let index = Index::open(kv.clone()).expect("create index");
+        let kv_store = Arc::new(MemoryKeyValue::new());
+        let index = Index::open(kv_store.clone()).expect("create index");
         let (rng, replay_points) = (StdRng::seed_from_u64(seed), PendingReplayPoints::default());
         let (logs, truncated_chain_hashes) = Default::default();
-        Self { seed, rng, disk, kv, index, replay_points, logs, truncated_chain_hashes, coverage }
+        Self { seed, rng, disk, kv_store, index, replay_points, logs, truncated_chain_hashes, coverage }
     }
 
     /// Opens the volume without the replay that a shard does at startup.
@@ -312,7 +323,7 @@ impl Harness {
 
     fn run_until_crash(&mut self) {
         let mut volume = self.recover();
-        self.disk.crash_at(self.disk.ops() + self.rng.random_range(20..250));
+        self.disk.crash_at(self.disk.op_count() + self.rng.random_range(20..250));
         loop {
             if self.append(&mut volume).is_err() {
                 return;
@@ -407,8 +418,8 @@ impl Harness {
     fn trim(&mut self, stream: StreamId, retained_events: u64) {
         for shard in shards() {
             let lane = lane(shard, stream);
-            let Some(state) = self.index.lane(lane).expect("a lane") else { continue };
-            let trim_offset = Offset(state.end.0.saturating_sub(retained_events));
+            let Some(lane_state) = self.index.lane(lane).expect("a lane") else { continue };
+            let trim_offset = Offset(lane_state.end.0.saturating_sub(retained_events));
             while self.index.trim(lane, trim_offset, Timestamp(1)).expect("a trim").has_more {}
         }
     }
@@ -443,9 +454,9 @@ impl Harness {
         }
         self.replay_points.save_to(&self.index, false).expect("save replay point");
         self.index.flush().expect("a flush");
-        let applied: Vec<_> =
+        let applied_seqs: Vec<_> =
             self.index.applied_marks().expect("marks").into_iter().map(|(id, mark)| (id, mark.seq)).collect();
-        let released = volume.release(&compacted_files, &applied)?;
+        let released = volume.release(&compacted_files, &applied_seqs)?;
         self.coverage.released_files += released.len() as u64;
         if self.rng.random_bool(0.7) {
             self.replay_points.save_to(&self.index, false).expect("save replay point");
@@ -455,31 +466,32 @@ impl Harness {
             volume.recycle(file).map_err(WriteError::Fatal)?;
             self.index.remove_file(file).expect("an index");
         }
-        let names = self.disk.list().map_err(WriteError::Fatal)?;
-        self.coverage.reused_files += names.iter().filter(|name| name.ends_with("-used")).count();
+        let file_names = self.disk.list().map_err(WriteError::Fatal)?;
+        self.coverage.reused_files += file_names.iter().filter(|name| name.ends_with("-used")).count();
         Ok(())
     }
 
     /// Cuts the power with the given data loss, or only kills the process if `loss` is `None`.
-    fn crash(&mut self, loss: Option<PowerLoss>) {
-        match loss {
-            Some(loss) => self.disk.lose_power(loss),
+    fn crash(&mut self, power_loss: Option<PowerLoss>) {
+        match power_loss {
+            Some(power_loss) => self.disk.lose_power(power_loss),
             None => self.disk.kill(),
         }
-        self.kv.crash();
-        self.index = Index::open(self.kv.clone()).expect("reopen index after crash");
+        self.kv_store.crash();
+        self.index = Index::open(self.kv_store.clone()).expect("reopen index after crash");
     }
 
     fn recover(&mut self) -> Volume {
         let seed = self.seed;
         let index_is_lost = self.rng.random_bool(0.2);
         if index_is_lost {
-            self.kv = Arc::new(MemoryKeyValue::new());
-            self.index = Index::open(self.kv.clone()).expect("create index");
+            self.kv_store = Arc::new(MemoryKeyValue::new());
+            self.index = Index::open(self.kv_store.clone()).expect("create index");
             self.coverage.recoveries_without_index += 1;
         }
-        let applied =
-            |shard| self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        let applied = |shard| {
+            self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |applied_mark| applied_mark.seq)
+        };
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
         let open_result =
             Volume::open_at(Arc::new(self.disk.clone()), CONFIG, replay_point.as_ref(), &applied);
@@ -497,9 +509,17 @@ impl Harness {
         self.replay(&recovered, &volume);
         for shard in shards() {
             let log = self.logs.entry(shard).or_default();
-            let mark = self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+            let applied_mark = self
+                .index
+                .applied_mark(shard)
+                .expect("a mark")
+                .map_or(Seq::ZERO, |applied_mark| applied_mark.seq);
             // The log may be longer than the model's, because a write in flight at the power cut may have survived.
-            assert!(mark.0 >= log.len() as u64, "seed {seed}: {shard} has {mark} of {}", log.len());
+            assert!(
+                applied_mark.0 >= log.len() as u64,
+                "seed {seed}: {shard} has {applied_mark} of {}",
+                log.len()
+            );
             let mut next_seq = Seq(1);
             for (first_seq, location) in self.index.locations(shard, Seq(1), usize::MAX).expect("places") {
                 assert_eq!(first_seq, next_seq, "seed {seed}: {shard} has a hole");
@@ -520,17 +540,18 @@ impl Harness {
                 next_seq = frame.header.last_seq().next();
                 self.coverage.frames_read += 1;
             }
-            assert_eq!(next_seq, mark.next(), "seed {seed}: {shard}");
-            let rows = self.index.state_rows(shard, &[], None, usize::MAX).expect("rows");
-            assert_eq!(rows, expected_state_rows(log), "seed {seed}: {shard}");
+            assert_eq!(next_seq, applied_mark.next(), "seed {seed}: {shard}");
+            let state_rows = self.index.state_rows(shard, &[], None, usize::MAX).expect("rows");
+            assert_eq!(state_rows, expected_state_rows(log), "seed {seed}: {shard}");
             for stream in [RETAINED_STREAM, TRIMMED_STREAM] {
                 let written_frames: Vec<_> =
                     log.iter().filter(|frame| frame.header.stream == stream).collect();
-                let end = written_frames.last().map_or(Offset::ZERO, |frame| frame.header.next_offset());
-                let state = self.index.lane(lane(shard, stream)).expect("a lane");
+                let end_offset =
+                    written_frames.last().map_or(Offset::ZERO, |frame| frame.header.next_offset());
+                let lane_state = self.index.lane(lane(shard, stream)).expect("a lane");
                 assert_eq!(
-                    state.map_or(Offset::ZERO, |state| state.end),
-                    end,
+                    lane_state.map_or(Offset::ZERO, |lane_state| lane_state.end),
+                    end_offset,
                     "seed {seed}: {shard} {stream}"
                 );
                 let producers = self.index.producers_of(lane(shard, stream), ProducerId(0), usize::MAX);
@@ -539,19 +560,20 @@ impl Harness {
                     expected_producers(&written_frames),
                     "seed {seed}: {shard} {stream}"
                 );
-                let start = if stream == RETAINED_STREAM {
+                let start_offset = if stream == RETAINED_STREAM {
                     Offset::ZERO
                 } else {
-                    state.map_or(end, |state| state.start)
+                    lane_state.map_or(end_offset, |lane_state| lane_state.start)
                 };
                 assert!(
-                    stream == TRIMMED_STREAM || state.is_none_or(|state| state.start == start),
+                    stream == TRIMMED_STREAM
+                        || lane_state.is_none_or(|lane_state| lane_state.start == start_offset),
                     "seed {seed}: {shard}"
                 );
                 let retained_frames =
-                    written_frames.iter().filter(|frame| frame.header.next_offset() > start);
+                    written_frames.iter().filter(|frame| frame.header.next_offset() > start_offset);
                 let indexed_frames =
-                    self.index.read_lane(lane(shard, stream), start, usize::MAX).expect("a lane");
+                    self.index.read_lane(lane(shard, stream), start_offset, usize::MAX).expect("a lane");
                 assert!(
                     retained_frames
                         .map(|frame| frame.header.seq)
@@ -620,7 +642,7 @@ impl Harness {
     }
 }
 
-/// Computes a log's state rows: the last value of each key, unless it was purged.
+/// Computes the key-value state that a shard's log should produce: the last value of each key, unless it was purged.
 fn expected_state_rows(log: &[Frame]) -> Vec<StateRow> {
     let mut latest_rows: BTreeMap<Bytes, (Seq, Bytes)> = BTreeMap::new();
     for frame in log.iter().filter(|frame| frame.header.kind == FrameKind::CursorCommit) {
@@ -634,15 +656,15 @@ fn expected_state_rows(log: &[Frame]) -> Vec<StateRow> {
     latest_rows.into_iter().map(|(key, (_, value))| StateRow { key, value }).collect()
 }
 
-/// Builds a frame with random state rows.
-fn cursor_commit_frame(fields: FrameHeader, chain_hash: ChainHash, rng: &mut StdRng) -> Frame {
-    let fields = FrameHeader {
+/// Builds a cursor commit frame with random keys and values.
+fn cursor_commit_frame(header_fields: FrameHeader, chain_hash: ChainHash, rng: &mut StdRng) -> Frame {
+    let header_fields = FrameHeader {
         kind: FrameKind::CursorCommit,
         stream: StreamId(0),
         partition: Partition(0),
         base_offset: Offset::ZERO,
         events: 0,
-        ..fields
+        ..header_fields
     };
     let mut rows: Vec<StateRow> = (0..rng.random_range(0..4))
         .map(|_| StateRow {
@@ -651,17 +673,17 @@ fn cursor_commit_frame(fields: FrameHeader, chain_hash: ChainHash, rng: &mut Std
         })
         .collect();
     if rows.len() == 3 {
-        rows.push(StateRow::purge_marker(Seq(fields.seq.0 / 2)));
+        rows.push(StateRow::purge_marker(Seq(header_fields.seq.0 / 2)));
     }
-    Frame::build(fields, chain_hash, StateRow::encode_all(&rows))
+    Frame::build(header_fields, chain_hash, StateRow::encode_all(&rows))
 }
 
-/// Builds a random next frame; few of them go to the retained lane.
+/// Builds a random next frame for `log`. About one in ten belongs to the stream that is never trimmed.
 fn next_frame(shard: ShardId, log: &[Frame], rng: &mut StdRng) -> Frame {
     let last_header = log.last().map(|last_header| last_header.header);
     let stream = if rng.random_bool(0.1) { RETAINED_STREAM } else { TRIMMED_STREAM };
     let last_in_lane = log.iter().rev().find(|frame| frame.header.stream == stream);
-    let fields = FrameHeader {
+    let header_fields = FrameHeader {
         kind: FrameKind::Events,
         origin: shard.origin,
         shard: shard.no,
@@ -679,10 +701,10 @@ fn next_frame(shard: ShardId, log: &[Frame], rng: &mut StdRng) -> Frame {
     };
     let chain_hash = last_header.map_or(ChainHash::GENESIS, |last_header| last_header.chain_hash);
     if rng.random_bool(0.1) {
-        return cursor_commit_frame(fields, chain_hash, rng);
+        return cursor_commit_frame(header_fields, chain_hash, rng);
     }
     let payload = vec![rng.random(); rng.random_range(0..3_000)];
-    Frame::build(fields, chain_hash, Bytes::from(payload))
+    Frame::build(header_fields, chain_hash, Bytes::from(payload))
 }
 
 fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
@@ -717,14 +739,14 @@ fn expected_producers(written_frames: &[&Frame]) -> Vec<(ProducerId, ProducerSta
     let mut producers: BTreeMap<ProducerId, ProducerState> = BTreeMap::new();
     for Frame { header, .. } in written_frames {
         let ProducerBatch { id, epoch, first_sequence, last_sequence } = producer_of(header);
-        let state = producers.entry(id).or_insert(ProducerState { epoch, batches: Vec::new() });
-        if epoch > state.epoch {
-            *state = ProducerState { epoch, batches: Vec::new() };
+        let producer_state = producers.entry(id).or_insert(ProducerState { epoch, batches: Vec::new() });
+        if epoch > producer_state.epoch {
+            *producer_state = ProducerState { epoch, batches: Vec::new() };
         }
         let FrameHeader { base_offset, seq, hlc, .. } = *header;
-        state.batches.push(RecentBatch { first_sequence, last_sequence, base_offset, seq, hlc });
-        let excess_batches = state.batches.len().saturating_sub(MAX_RECENT_BATCHES);
-        state.batches.drain(..excess_batches);
+        producer_state.batches.push(RecentBatch { first_sequence, last_sequence, base_offset, seq, hlc });
+        let excess_batches = producer_state.batches.len().saturating_sub(MAX_RECENT_BATCHES);
+        producer_state.batches.drain(..excess_batches);
     }
     producers.into_iter().collect()
 }

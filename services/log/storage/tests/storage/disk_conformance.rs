@@ -19,17 +19,17 @@ fn check_conformance(disk: &dyn Disk) {
     file.write_at(&bytes, 0).unwrap();
     file.write_at(b"in the middle", 5000).unwrap();
     file.sync_data().unwrap();
-    let mut expected = bytes;
-    expected[5000..5013].copy_from_slice(b"in the middle");
-    assert_eq!(file.len().unwrap(), expected.len() as u64);
+    let mut expected_contents = bytes;
+    expected_contents[5000..5013].copy_from_slice(b"in the middle");
+    assert_eq!(file.len().unwrap(), expected_contents.len() as u64);
     // Read aligned and unaligned ranges, with and without the page cache.
     for (position, len) in [(0, 4 * BLOCK_BYTES), (4096, 4096), (1, 1), (4990, 40), (8191, 2), (16000, 384)] {
         let mut read_buf = vec![0; len];
         file.read_at(&mut read_buf, position as u64).unwrap();
-        assert_eq!(read_buf, expected[position..position + len]);
+        assert_eq!(read_buf, expected_contents[position..position + len]);
         read_buf.fill(0);
         file.read_at_uncached(&mut read_buf, position as u64).unwrap();
-        assert_eq!(read_buf, expected[position..position + len]);
+        assert_eq!(read_buf, expected_contents[position..position + len]);
     }
     for position in [16380u64, 16384, 1 << 40] {
         let mut read_buf = [0; 10];
@@ -49,12 +49,12 @@ fn check_conformance(disk: &dyn Disk) {
     for (position, len) in [(4096, 0), (4096, 4096), (8192, 8192)] {
         file.zero(position, len).unwrap();
         file.sync_data().unwrap();
-        expected[position as usize..(position + len) as usize].fill(0);
+        expected_contents[position as usize..(position + len) as usize].fill(0);
         let mut read_buf = vec![1; 4 * BLOCK_BYTES];
         file.read_at(&mut read_buf, 0).unwrap();
-        assert_eq!((&read_buf, file.len().unwrap()), (&expected, 4 * BLOCK_BYTES as u64));
+        assert_eq!((&read_buf, file.len().unwrap()), (&expected_contents, 4 * BLOCK_BYTES as u64));
         file.read_at_uncached(&mut read_buf, 0).unwrap();
-        assert_eq!(read_buf, expected);
+        assert_eq!(read_buf, expected_contents);
     }
     file.write_at(b"in the middle", 5000).unwrap();
 
@@ -84,47 +84,47 @@ fn check_conformance(disk: &dyn Disk) {
 
 /// Checks that readers see uncached writes, even to ranges that they read before.
 fn check_uncached_writes_are_visible(disk: &dyn Disk) {
-    let allocation = vec![7u8; 5 * BLOCK_BYTES];
-    let start = allocation.as_ptr().align_offset(BLOCK_BYTES);
-    let blocks = &allocation[start..start + 2 * BLOCK_BYTES];
+    let backing_buffer = vec![7u8; 5 * BLOCK_BYTES];
+    let alignment_offset = backing_buffer.as_ptr().align_offset(BLOCK_BYTES);
+    let aligned_blocks = &backing_buffer[alignment_offset..alignment_offset + 2 * BLOCK_BYTES];
     let reader = disk.create("two").unwrap();
     reader.write_at(&vec![1; 16 * BLOCK_BYTES], 0).unwrap();
     assert_eq!(disk.open_uncached("none").map(drop).map_err(|error| error.kind()), Err(ErrorKind::NotFound));
     let writer = disk.open_uncached("two").unwrap();
     let mut read_buf = vec![0; 16 * BLOCK_BYTES];
-    let mut expected = vec![1; 16 * BLOCK_BYTES];
+    let mut expected_contents = vec![1; 16 * BLOCK_BYTES];
     for position in [0, 3, 7, 14] {
         reader.read_at(&mut read_buf, 0).unwrap();
-        assert_eq!(read_buf, expected);
-        writer.write_at(blocks, (position * BLOCK_BYTES) as u64).unwrap();
+        assert_eq!(read_buf, expected_contents);
+        writer.write_at(aligned_blocks, (position * BLOCK_BYTES) as u64).unwrap();
         writer.sync_data().unwrap();
-        expected[position * BLOCK_BYTES..(position + 2) * BLOCK_BYTES].fill(7);
+        expected_contents[position * BLOCK_BYTES..(position + 2) * BLOCK_BYTES].fill(7);
     }
     // Unaligned writes also succeed.
     writer.write_at(b"here", 5001).unwrap();
-    expected[5001..5005].copy_from_slice(b"here");
+    expected_contents[5001..5005].copy_from_slice(b"here");
     for file in [&reader, &writer] {
         file.read_at(&mut read_buf, 0).unwrap();
-        assert_eq!(read_buf, expected);
+        assert_eq!(read_buf, expected_contents);
         file.read_at_uncached(&mut read_buf, 0).unwrap();
-        assert_eq!(read_buf, expected);
+        assert_eq!(read_buf, expected_contents);
     }
-    // Rounds may be written with or without the page cache; readers see them either way.
-    let rounds_file = disk.open_for_rounds("two").unwrap();
-    let mut allocation = vec![0u8; 3 * BLOCK_BYTES];
-    let aligned_start = allocation.as_ptr().align_offset(BLOCK_BYTES);
+    // The volume's data files may be written with or without the page cache. Readers must see the writes either way.
+    let rounds_file = disk.open_for_synced_writes("two").unwrap();
+    let mut backing_buffer = vec![0u8; 3 * BLOCK_BYTES];
+    let aligned_start = backing_buffer.as_ptr().align_offset(BLOCK_BYTES);
     for round in 0..100 {
         let position = round * 5 % 14;
-        let blocks = &mut allocation[aligned_start..][..2 * BLOCK_BYTES];
-        blocks.fill(round as u8);
-        rounds_file.write_at(blocks, (position * BLOCK_BYTES) as u64).unwrap();
+        let aligned_blocks = &mut backing_buffer[aligned_start..][..2 * BLOCK_BYTES];
+        aligned_blocks.fill(round as u8);
+        rounds_file.write_at(aligned_blocks, (position * BLOCK_BYTES) as u64).unwrap();
         rounds_file.sync_data().unwrap();
-        expected[position * BLOCK_BYTES..(position + 2) * BLOCK_BYTES].fill(round as u8);
+        expected_contents[position * BLOCK_BYTES..(position + 2) * BLOCK_BYTES].fill(round as u8);
         for file in [&reader, &rounds_file] {
             file.read_at(&mut read_buf, 0).unwrap();
-            assert_eq!(read_buf, expected);
+            assert_eq!(read_buf, expected_contents);
             file.read_at_uncached(&mut read_buf, 0).unwrap();
-            assert_eq!(read_buf, expected);
+            assert_eq!(read_buf, expected_contents);
         }
     }
     disk.remove("two").unwrap();
@@ -172,15 +172,15 @@ fn distinguishes_moved_directory_from_missing_file() {
     let (original_dir, moved_dir) = (dir.path().join("home"), dir.path().join("elsewhere"));
     let disk = RealDisk::open(&original_dir).unwrap();
     disk.create("one").unwrap();
-    let open_status = |name| {
+    let try_open = |name| {
         disk.open(name).map(drop).map_err(|error| (error.kind(), DirectoryMovedError::is_cause_of(&error)))
     };
-    assert_eq!(open_status("two"), Err((ErrorKind::NotFound, false)));
+    assert_eq!(try_open("two"), Err((ErrorKind::NotFound, false)));
     std::fs::rename(&original_dir, &moved_dir).unwrap();
-    assert_eq!(open_status("one"), Err((ErrorKind::NotFound, true)));
+    assert_eq!(try_open("one"), Err((ErrorKind::NotFound, true)));
     std::fs::create_dir(&original_dir).unwrap();
-    assert_eq!(open_status("one"), Err((ErrorKind::NotFound, true)), "the directory was replaced");
+    assert_eq!(try_open("one"), Err((ErrorKind::NotFound, true)), "the directory was replaced");
     std::fs::remove_dir(&original_dir).unwrap();
     std::fs::rename(&moved_dir, &original_dir).unwrap();
-    assert_eq!(open_status("one"), Ok(()));
+    assert_eq!(try_open("one"), Ok(()));
 }

@@ -9,28 +9,33 @@ const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
 
 #[test]
-fn retains_file_if_rewriting_promises_fails() {
-    let promise = |no| Promise { shard: shard(no), epoch: LeaderEpoch(2), boot: Boot(1) };
-    // Use enough promise records to span several sectors, so that the failed write can be torn.
-    let promises: Vec<Promise> = (0..40).map(promise).collect();
+fn retains_file_if_rewriting_epoch_promises_fails() {
+    let promise_for_shard = |no| Promise { shard: shard(no), epoch: LeaderEpoch(2), boot: Boot(1) };
+    // Write enough leader-epoch promises to span several disk sectors, so that the failed write can be torn.
+    let promises: Vec<Promise> = (0..40).map(promise_for_shard).collect();
     for seed in seeds(32) {
         let disk = formatted_disk(seed);
         let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
         volume.write_round(&promises.iter().copied().map(Entry::Promise).collect::<Vec<_>>()).unwrap();
         volume.release(&[], &[]).unwrap();
-        let first_file = (1, volume.next_round() - 1);
+        let file_and_last_round = (1, volume.next_round() - 1);
         if seed % 2 == 0 {
             disk.fail_write(0);
         } else {
             disk.fail_sync(0);
         }
-        let release_result = volume.release(&[first_file], &[]);
+        let release_result = volume.release(&[file_and_last_round], &[]);
         assert!(matches!(release_result, Err(WriteError::Fatal(_))), "seed {seed}: {release_result:?}");
 
         drop(volume);
         disk.lose_power(PowerLoss::KeepRandom);
         let (_, recovered) = Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap();
         assert_eq!(recovered.damage, [], "seed {seed}");
-        assert!(promises.iter().all(|promise| recovered.promises[&promise.shard] == *promise), "seed {seed}");
+        assert!(
+            promises
+                .iter()
+                .all(|promise_for_shard| recovered.promises[&promise_for_shard.shard] == *promise_for_shard),
+            "seed {seed}"
+        );
     }
 }

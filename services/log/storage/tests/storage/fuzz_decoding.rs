@@ -2,7 +2,7 @@
 
 use crate::common::{formatted_disk, header_fields, shard};
 use bytes::Bytes;
-use meridian_storage::record::Record;
+use meridian_storage::record::VolumeRecord;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::{FileHeader, file_name};
 use meridian_storage::{
@@ -47,7 +47,7 @@ proptest! {
         let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
         let _ = Frame::parse(Bytes::from(bytes.clone()));
         let _ = FrameHeader::decode(&bytes);
-        let _ = Record::decode(&bytes);
+        let _ = VolumeRecord::decode(&bytes);
         let _ = RoundHeader::decode_any_generation(&bytes, &secret, offset);
         let _ = FileHeader::decode(&bytes.repeat(20), &secret);
     }
@@ -107,7 +107,7 @@ proptest! {
             let seed = CrcSeed::new(&secret, 1);
             let body_len = if i == 0 { *len } else { body.len() as u32 };
             let header = RoundHeader {
-                generation: 1, number: next + i as u64, byte_offset, body_len, entry_count: 1, body_crc: seed.crc(body),
+                generation: 1, round_number: next + i as u64, byte_offset, body_len, entry_count: 1, body_crc: seed.crc(body),
             };
             file.write_at(&[&header.encode(seed)[..], body].concat(), byte_offset).unwrap();
         }

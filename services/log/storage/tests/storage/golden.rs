@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use crate::common::{VOLUME_SECRET, formatted_disk, header_fields, shard};
 use bytes::Bytes;
 use meridian_storage::index::RecentBatch;
-use meridian_storage::record::Record;
+use meridian_storage::record::VolumeRecord;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::{FileHeader, ReleasedFiles};
 use meridian_storage::{
@@ -48,7 +48,7 @@ fn assert_golden(name: &str, bytes: &[u8]) {
 }
 
 fn sample_frame(kind: FrameKind) -> Frame {
-    let fields = FrameHeader {
+    let header_fields = FrameHeader {
         kind,
         origin: Origin::from_u32(0x0102_0304),
         shard: meridian_types::ShardNo(0x0506),
@@ -64,7 +64,7 @@ fn sample_frame(kind: FrameKind) -> Frame {
         payload_crc: 0,
         chain_hash: ChainHash::GENESIS,
     };
-    Frame::build(fields, ChainHash([0xee; 16]), Bytes::from(format!("the payload of {kind:?}")))
+    Frame::build(header_fields, ChainHash([0xee; 16]), Bytes::from(format!("the payload of {kind:?}")))
 }
 
 #[test]
@@ -97,25 +97,25 @@ fn checkpoint_encoding_is_stable() {
 fn record_encoding_is_stable() {
     let promise =
         Promise { shard: shard(3), epoch: LeaderEpoch(0x0102_0304), boot: Boot(0x0506_0708_090a_0b0c) };
-    let truncation = Record::Truncation { shard: shard(4), from: Seq(0x0d0e_0f10_1112_1314) };
-    let moved_entry = Record::Moved { shard: shard(5), seq: Seq(0x1516_1718_191a_1b1c) };
-    let doubt = Record::Doubt { shard: shard(6), from: Some(Seq(0x1d1e_1f20_2122_2324)) };
+    let truncation = VolumeRecord::Truncation { shard: shard(4), from: Seq(0x0d0e_0f10_1112_1314) };
+    let moved_record = VolumeRecord::Moved { shard: shard(5), seq: Seq(0x1516_1718_191a_1b1c) };
+    let doubt_record = VolumeRecord::Doubt { shard: shard(6), from: Some(Seq(0x1d1e_1f20_2122_2324)) };
     let cases = [
-        ("record_promise", Record::Promise(promise)),
+        ("record_promise", VolumeRecord::Promise(promise)),
         ("record_truncation", truncation),
-        ("record_moved", moved_entry),
-        ("record_doubt", doubt),
-        ("record_applied", Record::Applied { shard: shard(7), through: Seq(0x2526_2728_292a_2b2c) }),
-        ("record_doubt_over", Record::Doubt { shard: shard(6), from: None }),
+        ("record_moved", moved_record),
+        ("record_doubt", doubt_record),
+        ("record_applied", VolumeRecord::Applied { shard: shard(7), through: Seq(0x2526_2728_292a_2b2c) }),
+        ("record_doubt_over", VolumeRecord::Doubt { shard: shard(6), from: None }),
     ];
     for (name, record) in cases {
         assert_golden(name, &record.encode());
-        assert_eq!(Record::decode(&record.encode()).unwrap(), record);
+        assert_eq!(VolumeRecord::decode(&record.encode()).unwrap(), record);
     }
 }
 
 #[test]
-fn round_encoding_is_stable() {
+fn write_round_encoding_is_stable() {
     let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
     let mut round = RoundBuilder::new(4096);
     assert_golden("round_empty", round.seal(&secret, 5, 6, 4096));
@@ -129,7 +129,7 @@ fn round_encoding_is_stable() {
     let bytes = round.seal(&secret, 5, 7, 8192);
     assert_golden("round", bytes);
     let header = RoundHeader::decode(bytes, &secret, 5, 8192).unwrap();
-    assert_eq!((header.number, header.entry_count, header.body_len), (7, 3, 32 + 32 + 88 + 8));
+    assert_eq!((header.round_number, header.entry_count, header.body_len), (7, 3, 32 + 32 + 88 + 8));
     assert_eq!(header.encode(CrcSeed::new(&secret, 5)), bytes[..64]);
     assert!(RoundHeader::decode(bytes, &secret, 6, 8192).is_err(), "another generation");
     assert!(RoundHeader::decode(bytes, &secret, 5, 4096).is_err(), "another place");
@@ -194,9 +194,9 @@ fn volume_layout_is_stable() {
     );
     volume.write_round(&[Entry::Frame(frame)]).unwrap();
     volume.write_idle_round().unwrap();
-    let names = meridian_storage::Disk::list(&*disk).unwrap();
-    assert_eq!(names, ["volume-0000000000000001.rounds", "volume.boot", "volume.made", "volume.meta"]);
-    assert_golden("volume", &disk.contents(&names[0]).unwrap());
+    let file_names = meridian_storage::Disk::list(&*disk).unwrap();
+    assert_eq!(file_names, ["volume-0000000000000001.rounds", "volume.boot", "volume.made", "volume.meta"]);
+    assert_golden("volume", &disk.contents(&file_names[0]).unwrap());
     assert_golden("boot", &disk.contents("volume.boot").unwrap());
     assert_golden("meta", &disk.contents("volume.meta").unwrap());
     assert_eq!(volume.identity().secret, DiskIdentity::read(&*disk).unwrap().secret);

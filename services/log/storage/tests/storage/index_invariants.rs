@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Barrier};
 
-use crate::index_model::{Workload, lanes_in, mark_of, shards};
+use crate::index_model::{Workload, applied_mark_of, lanes_in, shards};
 use bytes::Bytes;
 use meridian_storage::index::{
-    Batch, CursorKind, Family, FrameEffects, Index, IndexError, KeyValue, MemoryKeyValue, RowError,
+    CursorKind, Family, FrameEffects, Index, IndexError, KeyValue, KvBatch, MemoryKeyValue, RowError,
     TransactionStep, Usage, keys,
 };
 use meridian_storage::{ChainHash, Frame, FrameHeader, FrameLocation};
@@ -13,7 +13,7 @@ use meridian_types::{Offset, ProducerEpoch, ProducerId, Seq, ShardNo, TenantId, 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-fn open() -> (Arc<MemoryKeyValue>, Index) {
+fn open_index() -> (Arc<MemoryKeyValue>, Index) {
     let kv = Arc::new(MemoryKeyValue::new());
     let index = Index::open(kv.clone()).expect("create index");
     (kv, index)
@@ -47,7 +47,7 @@ fn matches_model_across_crashes() {
     for seed in 0..150 {
         let mut workload = Workload::new(seed);
         let mut rng = StdRng::seed_from_u64(seed);
-        let (kv, mut index) = open();
+        let (kv, mut index) = open_index();
         let shards = shards();
         for _ in 0..rng.random_range(1..60) {
             match rng.random_range(0..20) {
@@ -85,7 +85,7 @@ fn matches_model_across_crashes() {
 #[test]
 fn applying_invalid_frames_leaves_index_unchanged() {
     let mut workload = Workload::new(1);
-    let (_, index) = open();
+    let (_, index) = open_index();
     let valid_frames = single_lane_frames(&mut workload, 4);
     let shard = valid_frames[0].header.shard_id();
     let lane = valid_frames[0].header.lane();
@@ -99,10 +99,10 @@ fn applying_invalid_frames_leaves_index_unchanged() {
         push_chained(&mut run, bad_frame);
         run[2..].to_vec()
     };
-    let with_gap = with_altered_header(&|header| header.base_offset = header.base_offset.plus(1));
-    let with_overlap = with_altered_header(&|header| header.base_offset.0 -= 1);
-    let without_events = with_altered_header(&|header| header.events = 0);
-    let from_other_shard = with_altered_header(&|header| header.shard = ShardNo(header.shard.0 ^ 1));
+    let frames_with_gap = with_altered_header(&|header| header.base_offset = header.base_offset.plus(1));
+    let frames_with_overlap = with_altered_header(&|header| header.base_offset.0 -= 1);
+    let frames_without_events = with_altered_header(&|header| header.events = 0);
+    let other_shard_frames = with_altered_header(&|header| header.shard = ShardNo(header.shard.0 ^ 1));
     let mut with_broken_chain = valid_frames[2..].to_vec();
     with_broken_chain[1].header.chain_hash = ChainHash([9; 16]);
     let (end, seq) = (valid_frames[3].header.base_offset, Seq(4));
@@ -117,12 +117,12 @@ fn applying_invalid_frames_leaves_index_unchanged() {
             vec![valid_frames[2].clone(), valid_frames[2].clone()],
             IndexError::OutOfOrder { shard, expected: Seq(4), got: Seq(3) },
         ),
-        (with_gap, IndexError::LaneGap { lane, end, got: end.plus(1), seq }),
-        (with_overlap, IndexError::LaneGap { lane, end, got: Offset(end.0 - 1), seq }),
-        (without_events, IndexError::InvalidEventCount { lane, seq, events: 0 }),
+        (frames_with_gap, IndexError::LaneGap { lane, end, got: end.plus(1), seq }),
+        (frames_with_overlap, IndexError::LaneGap { lane, end, got: Offset(end.0 - 1), seq }),
+        (frames_without_events, IndexError::InvalidEventCount { lane, seq, events: 0 }),
         (
-            from_other_shard.clone(),
-            IndexError::WrongShard { shard, got: from_other_shard[1].header.shard_id(), seq },
+            other_shard_frames.clone(),
+            IndexError::WrongShard { shard, got: other_shard_frames[1].header.shard_id(), seq },
         ),
         (with_broken_chain, IndexError::ChainMismatch { shard, seq }),
     ];
@@ -134,12 +134,12 @@ fn applying_invalid_frames_leaves_index_unchanged() {
         );
     }
     index.apply(shard, &valid_frames[2..]).expect("apply valid frames");
-    assert_eq!(index.applied_mark(shard), Ok(valid_frames.last().map(mark_of)));
+    assert_eq!(index.applied_mark(shard), Ok(valid_frames.last().map(applied_mark_of)));
 }
 
 #[test]
 fn rejects_lane_in_second_shard() {
-    let (_, index) = open();
+    let (_, index) = open_index();
     let valid_frames = single_lane_frames(&mut Workload::new(2), 2);
     let home_shard = valid_frames[0].header.shard_id();
     index.apply(home_shard, &valid_frames[..1]).expect("a frame");
@@ -159,27 +159,28 @@ fn rejects_lane_in_second_shard() {
 
 #[test]
 fn finds_first_batch_at_or_after_time() {
-    let (_, index) = open();
+    let (_, index) = open_index();
     let mut frames = single_lane_frames(&mut Workload::new(3), 5);
     for (frame, time) in frames.iter_mut().zip([100, 50, 100, 300, 200]) {
         frame.max_timestamp = Timestamp(time);
     }
     let lane = frames[0].header.lane();
-    let offset_at = |time| index.offset_at(lane, Timestamp(time)).expect("an offset");
+    let offset_at = |time| index.offset_at_time(lane, Timestamp(time)).expect("an offset");
     assert_eq!(offset_at(0), None, "nothing is applied");
     index.apply(frames[0].header.shard_id(), &frames).expect("the frames");
-    let base = |number: usize| Some(frames[number].header.base_offset);
-    // The batches at 50 and 200 follow higher timestamps, so no lookup returns them.
+    let base_offset_of = |number: usize| Some(frames[number].header.base_offset);
+    // The batches with timestamps 50 and 200 come after batches with higher timestamps, so no time lookup returns
+    // them.
     let expected = [(0, 0), (50, 0), (51, 0), (100, 0), (101, 3), (200, 3), (300, 3)];
     for (time, number) in expected {
-        assert_eq!(offset_at(time), base(number), "time {time}");
+        assert_eq!(offset_at(time), base_offset_of(number), "time {time}");
     }
     assert_eq!(offset_at(301), None);
 }
 
 #[test]
 fn retains_last_five_batches_of_highest_epoch() {
-    let (_, index) = open();
+    let (_, index) = open_index();
     let mut frames = single_lane_frames(&mut Workload::new(4), 9);
     let id = ProducerId(77);
     for (number, (frame, epoch)) in (0i32..).zip(frames.iter_mut().zip([1, 1, 1, 1, 1, 1, 1, 2, 1])) {
@@ -208,28 +209,28 @@ fn retains_last_five_batches_of_highest_epoch() {
 }
 
 #[test]
-fn concurrent_appliers_apply_each_run_once() {
+fn concurrent_threads_apply_each_frame_once() {
     let mut workload = Workload::new(5);
-    let (_, index) = open();
+    let (_, index) = open_index();
     let shards = shards();
-    let runs: Vec<Vec<FrameEffects>> =
+    let frames_by_shard: Vec<Vec<FrameEffects>> =
         shards.iter().map(|&shard| workload.frames(shard, Seq(1), 200).to_vec()).collect();
-    // Two threads race to apply each shard; exactly one of them must succeed for each run.
-    let start = Barrier::new(2 * shards.len());
+    // Two threads race to apply each shard's frames. Exactly one thread must succeed for each group of frames.
+    let start_barrier = Barrier::new(2 * shards.len());
     let applied_runs: usize = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..2 * shards.len())
             .map(|worker| {
-                let (shard, frames) = (shards[worker / 2], &runs[worker / 2]);
-                let (start, index) = (&start, &index);
+                let (shard, frames) = (shards[worker / 2], &frames_by_shard[worker / 2]);
+                let (start_barrier, index) = (&start_barrier, &index);
                 scope.spawn(move || {
-                    start.wait();
-                    let apply = |run: &[FrameEffects]| loop {
+                    start_barrier.wait();
+                    let apply_with_retry = |run: &[FrameEffects]| loop {
                         match index.apply(shard, run) {
                             Ok(()) => return true,
                             // Retry while earlier frames are missing, and give up if the other thread has already
                             // applied these.
-                            Err(IndexError::OutOfOrder { expected, got: other_shard, .. })
-                                if expected < other_shard =>
+                            Err(IndexError::OutOfOrder { expected, got: actual_seq, .. })
+                                if expected < actual_seq =>
                             {
                                 std::thread::yield_now();
                             }
@@ -237,7 +238,7 @@ fn concurrent_appliers_apply_each_run_once() {
                             Err(error) => panic!("{error}"),
                         }
                     };
-                    frames.chunks(5).filter(|run| apply(run)).count()
+                    frames.chunks(5).filter(|run| apply_with_retry(run)).count()
                 })
             })
             .collect();
@@ -249,7 +250,7 @@ fn concurrent_appliers_apply_each_run_once() {
 
 #[test]
 fn stores_cursors_by_kind_and_name() {
-    let (kv, index) = open();
+    let (kv, index) = open_index();
     index.put_cursor(CursorKind::Mirror, b"eu", b"1").expect("a put");
     index.put_cursor(CursorKind::Group, b"eu", b"2").expect("a put");
     index.flush().expect("a flush");
@@ -276,7 +277,7 @@ fn rejects_newer_format_without_writing() {
 
 #[test]
 fn index_stays_at_format_3_until_first_transaction() {
-    let (kv, index) = open();
+    let (kv, index) = open_index();
     let has_format =
         |format: u32| kv.get(Family::Default, keys::FORMAT_KEY) == Ok(Some(format.to_le_bytes().to_vec()));
     let frames = single_lane_frames(&mut Workload::new(1), 4);
@@ -296,7 +297,7 @@ fn index_stays_at_format_3_until_first_transaction() {
     assert!(has_format(4), "and from now on not, whatever is lost");
 }
 
-/// Rewrites the index in format 1, with one row per frame.
+/// Rewrites the index in format 1, which has one key-value entry per frame.
 fn rewrite_as_format_1(index: &Index, kv: &MemoryKeyValue, from: Seq) {
     for shard in shards() {
         for (seq, location) in index.locations(shard, from, usize::MAX).expect("places") {
@@ -315,8 +316,9 @@ fn rewrite_as_format_1(index: &Index, kv: &MemoryKeyValue, from: Seq) {
                     &frame.location.len.to_le_bytes(),
                 ];
                 let (events, no) = (frame.events.to_le_bytes(), frame.shard.no.0.to_le_bytes());
-                let row = [&[1], &events[..], &no, &frame.seq.0.to_le_bytes(), &location.concat()].concat();
-                put(kv, Family::Offsets, &keys::offset(lane, frame.base_offset), &row);
+                let encoded_row =
+                    [&[1], &events[..], &no, &frame.seq.0.to_le_bytes(), &location.concat()].concat();
+                put(kv, Family::Offsets, &keys::offset(lane, frame.base_offset), &encoded_row);
             }
         }
     }
@@ -328,17 +330,17 @@ fn rewrite_as_format_1(index: &Index, kv: &MemoryKeyValue, from: Seq) {
 fn upgrades_format_1_index() {
     for seed in 0..20 {
         let mut workload = Workload::new(seed);
-        let (kv, index) = open();
+        let (kv, index) = open_index();
         for shard in shards() {
-            // Apply one frame at a time, so that no multi-frame row survives the rewrite.
+            // Apply one frame at a time, so that no index entry covers several frames, which format 1 does not allow.
             for frame in workload.frames(shard, Seq(1), 50).to_vec() {
                 index.apply(shard, &[frame]).expect("a frame");
             }
         }
         rewrite_as_format_1(&index, &kv, Seq(1));
         let index = Index::open(kv.clone()).expect("an index of format 1");
-        let format = kv.get(Family::Default, keys::FORMAT_KEY).expect("a read");
-        assert_eq!(format, Some(keys::BASE_FORMAT.to_le_bytes().to_vec()));
+        let format_version = kv.get(Family::Default, keys::FORMAT_KEY).expect("a read");
+        assert_eq!(format_version, Some(keys::BASE_FORMAT.to_le_bytes().to_vec()));
         workload.check_index(&index);
         for shard in shards() {
             for run in workload.frames(shard, Seq(51), 200).to_vec().chunks(70) {
@@ -346,7 +348,7 @@ fn upgrades_format_1_index() {
             }
         }
         workload.check_index(&index);
-        // Relocation works in rows of either format and leaves other frames untouched.
+        // Relocating frames works for index entries of either format, and leaves other frames untouched.
         for shard in shards() {
             let frames = workload.frames(shard, Seq(1), 250).to_vec();
             let relocations: Vec<_> = (frames.iter().step_by(3))
@@ -373,16 +375,16 @@ fn upgrades_format_1_index() {
                 );
                 assert_eq!(index.location(shard, seq), Ok(Some(location)));
                 if frame.header.events > 0 {
-                    let located_frame = index.locate(frame.header.lane(), frame.header.base_offset);
+                    let located_frame = index.find_frame(frame.header.lane(), frame.header.base_offset);
                     assert_eq!(located_frame.expect("a read").expect("a frame").location, location);
                 }
             }
             // The second of two relocations names the wrong frame, so neither takes effect.
-            let events = frames.iter().find(|frame| frame.header.events > 0).expect("a frame of events");
-            let seq = events.header.seq.next();
+            let event_frame = frames.iter().find(|frame| frame.header.events > 0).expect("a frame of events");
+            let seq = event_frame.header.seq.next();
             let wrong_relocation = (
-                FrameHeader { seq, ..events.header },
-                FrameLocation { file_number: 5000, ..events.location },
+                FrameHeader { seq, ..event_frame.header },
+                FrameLocation { file_number: 5000, ..event_frame.location },
             );
             let state_before = index.locations(shard, Seq(1), usize::MAX);
             let error = index.relocate(shard, &[(frames[1].header, wrong_relocation.1), wrong_relocation]);
@@ -401,7 +403,7 @@ fn open_rejects_rows_without_format_version() {
 
 #[test]
 fn error_identifies_damaged_row() {
-    let (kv, index) = open();
+    let (kv, index) = open_index();
     let shard = shards()[0];
     let row_error =
         |error| IndexError::InvalidRow { family: Family::Marks, key: keys::shard(shard).to_vec(), error };
@@ -418,10 +420,10 @@ fn error_identifies_damaged_row() {
 
 #[test]
 fn empty_index_returns_nothing() {
-    let (_, index) = open();
+    let (_, index) = open_index();
     let lane = lanes_in(shards()[0]).first().copied().unwrap_or_default();
     assert_eq!(index.lane(lane), Ok(None));
-    assert_eq!(index.locate(lane, Offset(0)), Ok(None));
+    assert_eq!(index.find_frame(lane, Offset(0)), Ok(None));
     assert_eq!(index.read_lane(lane, Offset(5), 9), Ok(Vec::new()));
     assert_eq!(index.applied_mark(shards()[0]), Ok(None));
     assert_eq!(index.durable_mark(shards()[0]), None);
@@ -429,7 +431,7 @@ fn empty_index_returns_nothing() {
 }
 
 fn put(kv: &dyn KeyValue, family: Family, key: &[u8], value: &[u8]) {
-    let mut batch = Batch::default();
+    let mut batch = KvBatch::default();
     batch.put(family, key, value);
     kv.write(batch).expect("a write");
 }

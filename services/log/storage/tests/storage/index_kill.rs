@@ -37,7 +37,7 @@ fn env_or(name: &str, default: impl FnOnce() -> u64) -> u64 {
     std::env::var(name).map_or_else(|_| default(), |text| parse_number(&text))
 }
 
-fn open(dir: &Path) -> Index {
+fn open_index(dir: &Path) -> Index {
     // Small memtables make RocksDB also flush on its own, at arbitrary moments.
     let config =
         RocksConfig { memtable_bytes: 256 << 10, block_cache_bytes: 1 << 20, ..RocksConfig::default() };
@@ -47,28 +47,29 @@ fn open(dir: &Path) -> Index {
 
 /// Applies and flushes until it is killed.
 fn run_child(dir: &Path, seed: u64, kill_number: u64) -> ! {
-    let index = open(dir);
+    let index = open_index(dir);
     let mut workload = Workload::new(seed);
     let mut rng = StdRng::seed_from_u64(seed.wrapping_add(kill_number));
     let shards = shards();
     let mut out = std::io::stdout().lock();
     writeln!(out, "\n{START_MARKER}").expect("write to parent");
-    let applied = |shard| index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+    let applied_seq_of =
+        |shard| index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
     loop {
         let shard_index = rng.random_range(0..shards.len());
-        let from = applied(shards[shard_index]).next();
+        let from = applied_seq_of(shards[shard_index]).next();
         let run = workload.frames(shards[shard_index], from, rng.random_range(1..30));
         index.apply(shards[shard_index], run).expect("apply frames");
-        let line = format!("applied {shard_index} {}\n", applied(shards[shard_index]));
-        out.write_all(line.as_bytes()).expect("write to parent");
+        let progress_line = format!("applied {shard_index} {}\n", applied_seq_of(shards[shard_index]));
+        out.write_all(progress_line.as_bytes()).expect("write to parent");
         if rng.random_bool(0.03) {
             index.flush().expect("a flush");
             for (shard_index, &shard) in shards.iter().enumerate() {
-                let line = format!(
+                let progress_line = format!(
                     "flushed {shard_index} {}\n",
                     index.durable_mark(shard).map_or(0, |mark| mark.seq.0)
                 );
-                out.write_all(line.as_bytes()).expect("write to parent");
+                out.write_all(progress_line.as_bytes()).expect("write to parent");
             }
         }
         out.flush().expect("flush output to parent");
@@ -89,24 +90,25 @@ fn flushed_rows_survive_kills() {
     let mut workload = Workload::new(seed);
     let (mut marks_at_open, mut marks_rolled_back, mut marks_past_flush) = (AppliedSeqs::new(), 0, 0);
     for kill_number in 0..kill_count {
-        // Most children live until they have applied something, however slow the machine; the rest may die while
-        // opening.
+        // Most child processes are killed only after they have applied a frame, however slow the machine. The others
+        // may be killed while opening the index.
         let wait_for_first_apply = rng.random_bool(0.8);
         let kill_delay = Duration::from_millis(rng.random_range(0..250));
         let (applied_marks, flushed_marks) =
             run_and_kill(dir.path(), seed, kill_number, wait_for_first_apply, kill_delay);
-        let index = open(dir.path());
+        let index = open_index(dir.path());
         for (shard_index, shard) in shards().into_iter().enumerate() {
             let recovered_seq = index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
-            let mark_in = |marks: &AppliedSeqs| marks.get(&shard_index).copied().unwrap_or(Seq::ZERO);
-            let durable_seq = mark_in(&flushed_marks).max(mark_in(&marks_at_open));
+            let shard_seq_in =
+                |reported_seqs: &AppliedSeqs| reported_seqs.get(&shard_index).copied().unwrap_or(Seq::ZERO);
+            let durable_seq = shard_seq_in(&flushed_marks).max(shard_seq_in(&marks_at_open));
             let context = format!("seed {seed}, kill {kill_number}, shard {shard}");
             assert!(
                 recovered_seq >= durable_seq,
                 "{context}: {recovered_seq} is applied, {durable_seq} was flushed"
             );
             // Allow up to 30 more frames, because the child may have applied them without yet reporting it.
-            let reported_seq = mark_in(&applied_marks).max(durable_seq);
+            let reported_seq = shard_seq_in(&applied_marks).max(durable_seq);
             assert!(
                 recovered_seq.0 <= reported_seq.0 + 30,
                 "{context}: {recovered_seq} is applied, but the last reported was {reported_seq}"
@@ -125,7 +127,7 @@ fn flushed_rows_survive_kills() {
     assert!(marks_rolled_back > 0, "no kill has lost anything: the test did not test (seed {seed})");
 }
 
-/// Runs and kills a child. Returns the applied and flushed marks that it reported.
+/// Runs and kills a child process. Returns the applied seqs and the flushed seqs that it reported.
 fn run_and_kill(
     dir: &Path,
     seed: u64,
@@ -144,20 +146,25 @@ fn run_and_kill(
     let (progress_tx, progress_rx) = std::sync::mpsc::channel();
     let listener = std::thread::spawn(move || {
         let (mut applied_marks, mut flushed_marks) = (AppliedSeqs::new(), AppliedSeqs::new());
-        output.by_ref().lines().map_while(Result::ok).take_while(|line| line != START_MARKER).for_each(drop);
-        let mut line = String::new();
+        output
+            .by_ref()
+            .lines()
+            .map_while(Result::ok)
+            .take_while(|progress_line| progress_line != START_MARKER)
+            .for_each(drop);
+        let mut progress_line = String::new();
         // The kill may truncate the last line; ignore an incomplete one.
-        while output.read_line(&mut line).is_ok_and(|_| line.ends_with('\n')) {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            let marks = match words.as_slice() {
+        while output.read_line(&mut progress_line).is_ok_and(|_| progress_line.ends_with('\n')) {
+            let words: Vec<&str> = progress_line.split_whitespace().collect();
+            let reported_seqs = match words.as_slice() {
                 ["flushed", _, _] => &mut flushed_marks,
                 ["applied", _, _] => &mut applied_marks,
-                _ => panic!("unexpected output from the child: {line:?}"),
+                _ => panic!("unexpected output from the child: {progress_line:?}"),
             };
-            marks.insert(parse_number(words[1]) as usize, Seq(parse_number(words[2])));
+            reported_seqs.insert(parse_number(words[1]) as usize, Seq(parse_number(words[2])));
             // The parent waits only for the first line.
             let _ = progress_tx.send(());
-            line.clear();
+            progress_line.clear();
         }
         (applied_marks, flushed_marks)
     });

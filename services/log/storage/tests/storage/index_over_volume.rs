@@ -1,9 +1,9 @@
-//! Tests the index together with the volume across power cuts, without compaction (fault 31).
+//! Tests the index together with the volume across power cuts, without compaction (fault 31 of the fault model).
 //!
 //! The volume runs on the simulated disk and the index on the in-memory store. Synced frames are applied immediately,
 //! late, or never if they are truncated first. The index is flushed at random, even between the power cut and the
-//! process exit. After each cut, no mark is past the volume, every indexed location holds the right frame, and frames
-//! above the marks are replayed.
+//! process exit. After each power cut, the index is not ahead of the volume, every indexed location holds the right
+//! frame, and unapplied frames are replayed.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -30,16 +30,16 @@ const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, spare_files: 1, reserve_bytes: 0 };
 
 /// A shard's synced or replayed frames, by seq.
-type Log = BTreeMap<Seq, (FrameHeader, FrameLocation)>;
+type ShardLog = BTreeMap<Seq, (FrameHeader, FrameLocation)>;
 
 struct Harness {
     seed: u64,
     rng: StdRng,
     disk: SimDisk,
-    kv: Arc<MemoryKeyValue>,
+    kv_store: Arc<MemoryKeyValue>,
     index: Index,
     /// Frames that are synced and not truncated.
-    logs: BTreeMap<ShardId, Log>,
+    logs: BTreeMap<ShardId, ShardLog>,
     coverage: Coverage,
     /// Replay points of the current process.
     replay_points: PendingReplayPoints,
@@ -48,7 +48,7 @@ struct Harness {
 /// Counts the situations exercised, to check that the test covers them.
 #[derive(Default)]
 struct Coverage {
-    index_behind: u64,
+    index_behind_count: u64,
     replayed_frames: u64,
     frames_read: u64,
     truncations: u64,
@@ -70,7 +70,7 @@ fn index_never_points_past_volume() {
         coverage = harness.coverage;
     }
     assert!(
-        coverage.index_behind > SEED_COUNT
+        coverage.index_behind_count > SEED_COUNT
             && coverage.replayed_frames > SEED_COUNT
             && coverage.frames_read > SEED_COUNT
             && coverage.truncations > SEED_COUNT / 10
@@ -98,8 +98,8 @@ fn rejects_location_of_another_frame() {
     for &(shard, seq, location) in &locations {
         let unknown_file = FrameLocation { file_number: location.file_number + 99, ..location };
         assert!(matches!(reader.read_expecting(unknown_file, shard, seq), Err(ReadError::OutOfBounds(_))));
-        let misaligned = FrameLocation { byte_offset: location.byte_offset + 8, ..location };
-        assert!(reader.read_expecting(misaligned, shard, seq).is_err());
+        let misaligned_location = FrameLocation { byte_offset: location.byte_offset + 8, ..location };
+        assert!(reader.read_expecting(misaligned_location, shard, seq).is_err());
         for &(other_shard, other_seq, _) in &locations {
             let read_result = reader.read_expecting(location, other_shard, other_seq);
             if (other_shard, other_seq) == (shard, seq) {
@@ -120,9 +120,9 @@ fn ignores_invalid_replay_point() {
         ("a file is lost", |harness| harness.disk.lose_file(&file_name(1))),
         ("a header is damaged", |harness| harness.disk.flip_bits(&file_name(1), 9, 1)),
         ("the file to begin at has another header", |harness| {
-            let mut names: Vec<String> = harness.disk.list().expect("list files");
-            names.retain(|name| name.ends_with(".rounds"));
-            names.iter().skip(1).all(|name| harness.disk.flip_bits(name, 9, 1))
+            let mut file_names: Vec<String> = harness.disk.list().expect("list files");
+            file_names.retain(|name| name.ends_with(".rounds"));
+            file_names.iter().skip(1).all(|name| harness.disk.flip_bits(name, 9, 1))
         }),
         ("the index holds another thing", |harness| {
             harness.index.put_cursor(CursorKind::ReplayPoint, &[], &[7; 90]).is_ok()
@@ -140,11 +140,13 @@ fn ignores_invalid_replay_point() {
         drop(volume);
         assert!(sabotage(&harness), "{case}");
         let replay_point = ReplayPoint::load(&harness.index).expect("an index");
-        let open = |replay_point: Option<&ReplayPoint>| {
-            let applied = |shard| harness.applied_seq(shard);
-            Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point, &applied).expect(case).1
+        let recover_from = |replay_point: Option<&ReplayPoint>| {
+            let applied_seq_of = |shard| harness.applied_seq(shard);
+            Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point, &applied_seq_of)
+                .expect(case)
+                .1
         };
-        let (partial_recovery, full_recovery) = (open(replay_point.as_ref()), open(None));
+        let (partial_recovery, full_recovery) = (recover_from(replay_point.as_ref()), recover_from(None));
         assert_eq!(
             (&partial_recovery.shards, &partial_recovery.promises),
             (&full_recovery.shards, &full_recovery.promises),
@@ -173,13 +175,13 @@ impl Harness {
         let disk = SimDisk::new(seed);
         let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
         DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
-        let kv = Arc::new(MemoryKeyValue::new());
-        let index = Index::open(kv.clone()).expect("create index");
+        let kv_store = Arc::new(MemoryKeyValue::new());
+        let index = Index::open(kv_store.clone()).expect("create index");
         Self {
             seed,
             rng: StdRng::seed_from_u64(seed),
             disk,
-            kv,
+            kv_store,
             index,
             logs: BTreeMap::new(),
             coverage,
@@ -194,7 +196,7 @@ impl Harness {
     /// Runs one process until the disk crashes.
     fn run_until_crash(&mut self) {
         let mut volume = self.recover();
-        self.disk.crash_at(self.disk.ops() + self.rng.random_range(1..60));
+        self.disk.crash_at(self.disk.op_count() + self.rng.random_range(1..60));
         loop {
             // Apply before appending, because frames that are being truncated must not be applied.
             for shard in shards() {
@@ -218,11 +220,11 @@ impl Harness {
         let mut entries = Vec::new();
         let mut headers = Vec::new();
         for shard in shards() {
-            let applied = self.applied_seq(shard);
+            let applied_seq = self.applied_seq(shard);
             let log = logs.entry(shard).or_default();
-            let last = log.keys().next_back().copied().unwrap_or(Seq::ZERO);
-            if last > applied && self.rng.random_bool(0.1) {
-                let from = Seq(self.rng.random_range(applied.0 + 1..=last.0));
+            let last_seq = log.keys().next_back().copied().unwrap_or(Seq::ZERO);
+            if last_seq > applied_seq && self.rng.random_bool(0.1) {
+                let from = Seq(self.rng.random_range(applied_seq.0 + 1..=last_seq.0));
                 entries.push(Entry::Truncation { shard, from });
                 headers.push(None);
                 log.retain(|seq, _| *seq < from);
@@ -234,8 +236,8 @@ impl Harness {
                 headers.push(None);
             }
             for _ in 0..self.rng.random_range(0..4) {
-                let last = log.values().next_back().map(|(header, _)| *header);
-                let frame = next_frame(shard, last.as_ref(), &mut self.rng);
+                let last_seq = log.values().next_back().map(|(header, _)| *header);
+                let frame = next_frame(shard, last_seq.as_ref(), &mut self.rng);
                 log.insert(
                     frame.header.seq,
                     (frame.header, FrameLocation { file_number: 0, byte_offset: 0, len: 0 }),
@@ -257,12 +259,12 @@ impl Harness {
     fn apply(&mut self, shard: ShardId) {
         let Some(log) = self.logs.get(&shard) else { return };
         let unapplied_frames = log.range((Bound::Excluded(self.applied_seq(shard)), Bound::Unbounded));
-        let count = self.rng.random_range(0..6);
-        let run: Vec<FrameEffects> = unapplied_frames
-            .take(count)
+        let frame_count = self.rng.random_range(0..6);
+        let frames_to_apply: Vec<FrameEffects> = unapplied_frames
+            .take(frame_count)
             .map(|(_, (header, location))| frame_effects(header, *location))
             .collect();
-        self.index.apply(shard, &run).expect("apply frames");
+        self.index.apply(shard, &frames_to_apply).expect("apply frames");
     }
 
     fn lose_power(&mut self) {
@@ -270,23 +272,24 @@ impl Harness {
         if self.rng.random_bool(0.5) {
             self.index.flush().expect("a flush");
         }
-        let loss =
+        let power_loss =
             [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][self.rng.random_range(0..3)];
-        self.disk.lose_power(loss);
-        self.kv.crash();
-        self.index = Index::open(self.kv.clone()).expect("reopen index after crash");
+        self.disk.lose_power(power_loss);
+        self.kv_store.crash();
+        self.index = Index::open(self.kv_store.clone()).expect("reopen index after crash");
     }
 
-    /// Opens the volume, checks the index against it, and replays the frames above the marks.
+    /// Opens the volume, checks the index against it, and replays the frames that the index has not applied.
     fn recover(&mut self) -> Volume {
-        let applied =
+        let applied_seq_of =
             |shard| self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let disk = || Arc::new(self.disk.clone());
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
-        let (_, full_recovery) = Volume::open(disk(), CONFIG, &applied).expect("open volume after power cut");
+        let (_, full_recovery) =
+            Volume::open(disk(), CONFIG, &applied_seq_of).expect("open volume after power cut");
         // Recovery from a replay point must match a full recovery.
         let (partial_volume, partial_recovery) =
-            Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied)
+            Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied_seq_of)
                 .expect("open volume at replay point");
         assert_eq!(partial_recovery.shards, full_recovery.shards, "seed {}, {replay_point:?}", self.seed);
         assert_eq!(partial_recovery.promises, full_recovery.promises, "seed {}, {replay_point:?}", self.seed);
@@ -296,7 +299,7 @@ impl Harness {
             (partial_volume, partial_recovery)
         } else {
             drop(partial_volume);
-            Volume::open(disk(), CONFIG, &applied).expect("reopen volume")
+            Volume::open(disk(), CONFIG, &applied_seq_of).expect("reopen volume")
         };
         self.replay_points = volume.replay_points();
         let reader = volume.reader();
@@ -326,22 +329,22 @@ impl Harness {
 
         let previous_logs = std::mem::take(&mut self.logs);
         for (&shard, recovered_shard) in &recovered.shards {
-            let mut log: Log = previous_logs.get(&shard).cloned().unwrap_or_default();
-            log.retain(|seq, _| *seq <= applied(shard));
+            let mut log: ShardLog = previous_logs.get(&shard).cloned().unwrap_or_default();
+            log.retain(|seq, _| *seq <= applied_seq_of(shard));
             for &(seq, location) in &recovered_shard.frames {
                 let frame = reader.read_expecting(location, shard, seq).expect("read recovered frame");
                 log.insert(seq, (frame.header, location));
                 self.coverage.replayed_frames += 1;
             }
-            self.coverage.index_behind += u64::from(!recovered_shard.frames.is_empty());
-            let run: Vec<FrameEffects> = recovered_shard
+            self.coverage.index_behind_count += u64::from(!recovered_shard.frames.is_empty());
+            let frames_to_apply: Vec<FrameEffects> = recovered_shard
                 .frames
                 .iter()
                 .map(|(seq, location)| frame_effects(&log[seq].0, *location))
                 .collect();
             // Leave some frames unapplied, as if they were not yet known to be committed.
-            let run = &run[..self.rng.random_range(0..=run.len())];
-            self.index.apply(shard, run).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            let frames_to_apply = &frames_to_apply[..self.rng.random_range(0..=frames_to_apply.len())];
+            self.index.apply(shard, frames_to_apply).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
             self.logs.insert(shard, log);
         }
         volume
@@ -354,7 +357,7 @@ fn shards() -> impl Iterator<Item = ShardId> {
 
 /// Builds the frame after `last_header`. Each shard has one lane in this test.
 fn next_frame(shard: ShardId, last_header: Option<&FrameHeader>, rng: &mut StdRng) -> Frame {
-    let fields = FrameHeader {
+    let header_fields = FrameHeader {
         kind: FrameKind::Events,
         origin: shard.origin,
         shard: shard.no,
@@ -372,7 +375,7 @@ fn next_frame(shard: ShardId, last_header: Option<&FrameHeader>, rng: &mut StdRn
     };
     let payload = vec![rng.random(); rng.random_range(0..3_000)];
     Frame::build(
-        fields,
+        header_fields,
         last_header.map_or(ChainHash::GENESIS, |last_header| last_header.chain_hash),
         Bytes::from(payload),
     )

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
 
-fn open(disk: &Arc<SimDisk>) -> Volume {
+fn open_volume(disk: &Arc<SimDisk>) -> Volume {
     Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap().0
 }
 
@@ -32,7 +32,7 @@ fn export_read_only(disk: &SimDisk) -> (TempDir, Arc<ReadOnlyDisk>) {
     (dir, read_only)
 }
 
-fn read(disk: &Arc<ReadOnlyDisk>) -> Result<StoredVolume, VolumeError> {
+fn inspect_volume(disk: &Arc<ReadOnlyDisk>) -> Result<StoredVolume, VolumeError> {
     StoredVolume::read(disk, &StoredIndex::default(), &|_| {})
 }
 
@@ -42,13 +42,14 @@ fn summarises_surviving_frames() {
     for seed in seeds(50) {
         let mut rng = Rng::seed_from_u64(seed);
         let disk = formatted_disk(seed);
-        let (mut volume, mut model, mut truncations) = (open(&disk), VolumeModel::default(), BTreeMap::new());
+        let (mut volume, mut model, mut truncations) =
+            (open_volume(&disk), VolumeModel::default(), BTreeMap::new());
         for epoch in 1..40 {
             let id = shard(rng.random_range(0..3));
-            let len = model.shards.get(&id).map_or(0, |log| log.len() as u64);
-            let entry = if len > 0 && rng.random_bool(0.3) {
+            let log_len = model.shards.get(&id).map_or(0, |log| log.len() as u64);
+            let entry = if log_len > 0 && rng.random_bool(0.3) {
                 *truncations.entry(id).or_insert(0) += 1;
-                Entry::Truncation { shard: id, from: Seq(rng.random_range(1..=len)) }
+                Entry::Truncation { shard: id, from: Seq(rng.random_range(1..=log_len)) }
             } else {
                 Entry::Frame(model.next_frame(id, LogEpoch(epoch), vec![7; rng.random_range(0..4000)]))
             };
@@ -57,27 +58,32 @@ fn summarises_surviving_frames() {
         }
         let (dir, read_only) = export_read_only(&disk);
         let snapshot_before = snapshot_dir(dir.path());
-        let report = read(&read_only).unwrap();
+        let report = inspect_volume(&read_only).unwrap();
         assert!(snapshot_before == snapshot_dir(dir.path()));
         assert!(report.contents.files.len() > 1 && report.contents.corrupt_frames.is_empty());
         for (id, log) in &model.shards {
             let shard_contents = &report.contents.shards[id];
-            let epochs: Vec<_> =
+            let expected_epochs: Vec<_> =
                 log.iter().map(|(frame, _)| (frame.header.log_epoch, frame.header.seq)).collect();
-            assert_eq!(shard_contents.epochs, epochs, "seed {seed}: {id}");
+            assert_eq!(shard_contents.epochs, expected_epochs, "seed {seed}: {id}");
             assert_eq!(
                 shard_contents.first_seq,
                 log.first().map_or(Seq::ZERO, |_| Seq(1)),
                 "seed {seed}: {id}"
             );
             assert_eq!(
-                shard_contents.truncations,
+                shard_contents.truncation_count,
                 truncations.get(id).copied().unwrap_or(0),
                 "seed {seed}: {id}"
             );
-            let ends = log.last().map(|(frame, _)| (frame.header.lane(), frame.header.next_offset()));
+            let expected_lane_end =
+                log.last().map(|(frame, _)| (frame.header.lane(), frame.header.next_offset()));
             let lane = report.contents.lanes.iter().find(|(_, lane)| lane.shard == *id);
-            assert_eq!(lane.map(|(lane, report)| (*lane, report.end)), ends, "seed {seed}: {id}");
+            assert_eq!(
+                lane.map(|(lane, report)| (*lane, report.end)),
+                expected_lane_end,
+                "seed {seed}: {id}"
+            );
             assert!(lane.is_none_or(|(_, report)| report.start == Offset(10)));
         }
         // A scan of the individual entries agrees with the summary.
@@ -90,7 +96,7 @@ fn summarises_surviving_frames() {
         assert!(rounds.iter().all(|round| round.is_intact && round.unreadable_entries() == 0));
         let frames = rounds.iter().flat_map(|round| &round.entries);
         let frames = frames.filter(|entry| matches!(entry, ScannedEntry::Frame { .. })).count() as u64;
-        assert_eq!(frames, report.contents.files.iter().map(|file| file.frames).sum::<u64>());
+        assert_eq!(frames, report.contents.files.iter().map(|file| file.frame_count).sum::<u64>());
     }
 }
 
@@ -98,7 +104,7 @@ fn summarises_surviving_frames() {
 #[test]
 fn reports_lanes_of_compacted_frames() {
     let disk = formatted_disk(1);
-    let (mut volume, mut model, mut frames) = (open(&disk), VolumeModel::default(), Vec::new());
+    let (mut volume, mut model, mut frames) = (open_volume(&disk), VolumeModel::default(), Vec::new());
     for _ in 0..3 {
         let next_frame = model.next_frame(shard(0), LogEpoch(1), vec![7; 100]);
         let entries = [Entry::Frame(next_frame.clone())];
@@ -115,28 +121,32 @@ fn reports_lanes_of_compacted_frames() {
     assert_eq!(volume.release(&[(file, last_round)], &[]).unwrap(), [file]);
     volume.recycle(file).unwrap();
 
-    let summary = || {
+    let summarise_lanes = || {
         let (_dir, read_only) = export_read_only(&disk);
-        let contents = read(&read_only).unwrap().contents;
+        let contents = inspect_volume(&read_only).unwrap().contents;
         let lanes =
             contents.lanes.iter().map(|(lane, report)| (*lane, report.shard, report.start..report.end));
         (lanes.collect::<Vec<_>>(), contents.shards[&shard(0)].first_seq)
     };
     let lane = frames[0].header.lane();
-    assert_eq!(summary(), (vec![(lane, shard(0), Offset(20)..Offset(40))], Seq(1)));
+    assert_eq!(summarise_lanes(), (vec![(lane, shard(0), Offset(20)..Offset(40))], Seq(1)));
     volume.write_round(&[Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 100]))]).unwrap();
-    assert_eq!(summary(), (vec![(lane, shard(0), Offset(20)..Offset(50))], Seq(1)), "the log continues");
+    assert_eq!(
+        summarise_lanes(),
+        (vec![(lane, shard(0), Offset(20)..Offset(50))], Seq(1)),
+        "the log continues"
+    );
 }
 
 /// Startup skips files that the index fully covers, but inspection still reports their damage.
 #[test]
 fn reports_damage_in_files_that_startup_skips() {
     let disk = formatted_disk(1);
-    let mut volume = open(&disk);
+    let mut volume = open_volume(&disk);
     let dir = tempfile::tempdir().unwrap();
-    let index = dir.path().join("index");
-    let rocks = Arc::new(RocksKeyValue::open(&index, &RocksConfig::default()).unwrap());
-    let open_index = Index::open(rocks.clone()).unwrap();
+    let index_dir = dir.path().join("index");
+    let rocks_store = Arc::new(RocksKeyValue::open(&index_dir, &RocksConfig::default()).unwrap());
+    let open_index = Index::open(rocks_store.clone()).unwrap();
     let promise = Promise { shard: shard(0), epoch: LeaderEpoch(3), boot: Boot(1) };
     volume.write_round(&[Entry::Promise(promise)]).unwrap();
     let (mut chain_hash, mut locations) = (ChainHash::GENESIS, Vec::new());
@@ -161,13 +171,13 @@ fn reports_damage_in_files_that_startup_skips() {
     volume.write_idle_round().unwrap();
     volume.replay_points().save_to(&open_index, false).unwrap();
     open_index.flush().unwrap();
-    drop((open_index, rocks, volume));
+    drop((open_index, rocks_store, volume));
 
-    let snapshot_before = snapshot_dir(&index);
-    let stored_index = StoredIndex::read(&index).unwrap();
-    assert!(snapshot_before == snapshot_dir(&index), "a look changes nothing");
+    let snapshot_before = snapshot_dir(&index_dir);
+    let stored_index = StoredIndex::read(&index_dir).unwrap();
+    assert!(snapshot_before == snapshot_dir(&index_dir), "a look changes nothing");
     assert_eq!(stored_index.format, Some(2));
-    assert_eq!(stored_index.marks[&shard(0)].seq, Seq(30));
+    assert_eq!(stored_index.applied_marks[&shard(0)].seq, Seq(30));
     assert!(
         stored_index.lanes.values().all(|lane| lane.end == Offset(300))
             && stored_index.replay_point.is_some()
@@ -186,21 +196,23 @@ fn reports_damage_in_files_that_startup_skips() {
     assert_eq!(report.startup_recovery, recovered, "as a start has it");
 
     // Use an index that belongs to another log.
-    let foreign_log = AppliedMark { chain_hash: ChainHash::GENESIS, ..stored_index.marks[&shard(0)] };
-    let foreign_log = StoredIndex { marks: [(shard(0), foreign_log)].into(), ..StoredIndex::default() };
-    let report = StoredVolume::read(&read_only, &foreign_log, &|_| {}).unwrap();
+    let foreign_index =
+        AppliedMark { chain_hash: ChainHash::GENESIS, ..stored_index.applied_marks[&shard(0)] };
+    let foreign_index =
+        StoredIndex { applied_marks: [(shard(0), foreign_index)].into(), ..StoredIndex::default() };
+    let report = StoredVolume::read(&read_only, &foreign_index, &|_| {}).unwrap();
     assert_eq!(report.contents.shards[&shard(0)].matches_index, Some(false));
 }
 
 #[test]
 fn reports_torn_tail_like_recovery() {
     let disk = formatted_disk(1);
-    let mut volume = open(&disk);
+    let mut volume = open_volume(&disk);
     let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 5000]);
     let location = volume.write_round(&[Entry::Frame(first_frame)]).unwrap()[0].unwrap();
     drop(volume);
     disk.zero(&meridian_storage::volume::file_name(1), location.byte_offset + 4096, 4096);
-    let report = read(&export_read_only(&disk).1).unwrap();
+    let report = inspect_volume(&export_read_only(&disk).1).unwrap();
     let recovered = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap().1;
     assert!(recovered.torn_tail.is_some() && recovered.damage.is_empty());
     assert_eq!(report.startup_recovery, recovered);
@@ -210,7 +222,7 @@ fn reports_torn_tail_like_recovery() {
 #[test]
 fn reports_missing_file_numbers() {
     let disk = formatted_disk(1);
-    let (mut volume, mut model, mut last_number) = (open(&disk), VolumeModel::default(), 0);
+    let (mut volume, mut model, mut last_number) = (open_volume(&disk), VolumeModel::default(), 0);
     while last_number < 6 {
         let entry = Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 3000]));
         model.apply(std::slice::from_ref(&entry), None);
@@ -221,14 +233,14 @@ fn reports_missing_file_numbers() {
         for file in removed_files {
             std::fs::remove_file(dir.path().join(meridian_storage::volume::file_name(*file))).unwrap();
         }
-        let report = read(&read_only).unwrap();
-        let missing_for = |kind: &DamageKind| match kind {
+        let report = inspect_volume(&read_only).unwrap();
+        let missing_files_for = |kind: &DamageKind| match kind {
             DamageKind::Rounds { first: first_round, last: last_number } => {
                 report.contents.missing_files(*first_round, *last_number)
             }
             other => panic!("{other:?}"),
         };
-        report.full_recovery.damage.iter().map(|damage| missing_for(&damage.kind)).collect::<Vec<_>>()
+        report.full_recovery.damage.iter().map(|damage| missing_files_for(&damage.kind)).collect::<Vec<_>>()
     };
     assert_eq!(missing_after_removing(&[1]), [[1..=1]]);
     assert_eq!(missing_after_removing(&[2, 3]), [[2..=3]]);
@@ -243,12 +255,12 @@ fn reports_missing_file_numbers() {
 #[test]
 fn does_not_upgrade_older_index() {
     let dir = tempfile::tempdir().unwrap();
-    let rocks = RocksKeyValue::open(dir.path(), &RocksConfig::default()).unwrap();
-    let mut batch = meridian_storage::index::Batch::default();
+    let rocks_store = RocksKeyValue::open(dir.path(), &RocksConfig::default()).unwrap();
+    let mut batch = meridian_storage::index::KvBatch::default();
     batch.put(meridian_storage::index::Family::Default, *b"format", 1u32.to_le_bytes());
-    rocks.write(batch).unwrap();
-    rocks.flush().unwrap();
-    drop(rocks);
+    rocks_store.write(batch).unwrap();
+    rocks_store.flush().unwrap();
+    drop(rocks_store);
     let snapshot_before = snapshot_dir(dir.path());
     assert_eq!(StoredIndex::read(dir.path()).unwrap().format, Some(1));
     assert!(snapshot_before == snapshot_dir(dir.path()));
@@ -269,13 +281,13 @@ fn set_read_only(path: &Path, is_read_only: bool) {
 #[test]
 fn works_read_only_and_fails_like_startup() {
     let disk = formatted_disk(1);
-    let mut volume = open(&disk);
+    let mut volume = open_volume(&disk);
     volume
         .write_round(&[Entry::Frame(frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1]))])
         .unwrap();
     let (dir, read_only) = export_read_only(&disk);
     set_read_only(dir.path(), true);
-    let report = read(&read_only).unwrap();
+    let report = inspect_volume(&read_only).unwrap();
     let last_header = report.full_recovery.shards[&shard(0)].last_header.unwrap();
     assert_eq!((last_header.seq, last_header.hlc), (Seq(1), Hlc(1 << 16)));
     set_read_only(dir.path(), false);
@@ -288,14 +300,17 @@ fn works_read_only_and_fails_like_startup() {
 
     // A file cut short after its last write has lost no data, so it is not damaged.
     std::fs::File::options().write(true).open(dir.path().join(&name)).unwrap().set_len(10 * 4096).unwrap();
-    let truncated_report = read(&read_only).unwrap();
+    let truncated_report = inspect_volume(&read_only).unwrap();
     assert!(
         truncated_report.contents.files[0].is_truncated && truncated_report.full_recovery.damage.is_empty()
     );
     std::fs::remove_file(dir.path().join(&name)).unwrap();
-    assert!(matches!(read(&read_only), Err(VolumeError::FilesMissing)));
+    assert!(matches!(inspect_volume(&read_only), Err(VolumeError::FilesMissing)));
     std::fs::write(dir.path().join("volume.meta"), vec![0; 8192]).unwrap();
-    assert!(matches!(read(&read_only), Err(VolumeError::Identity(IdentityError::Damaged(_)))));
+    assert!(matches!(inspect_volume(&read_only), Err(VolumeError::Identity(IdentityError::Damaged(_)))));
     std::fs::remove_file(dir.path().join("volume.meta")).unwrap();
-    assert!(matches!(read(&read_only), Err(VolumeError::Identity(IdentityError::Missing("volume.meta")))));
+    assert!(matches!(
+        inspect_volume(&read_only),
+        Err(VolumeError::Identity(IdentityError::Missing("volume.meta")))
+    ));
 }

@@ -23,8 +23,8 @@ fn location(seq: Seq) -> FrameLocation {
 /// Builds chained headers whose HLC time equals their seq.
 fn build_headers(count: u64) -> Vec<FrameHeader> {
     let mut chain_hash = ChainHash::GENESIS;
-    let header = |seq| {
-        let fields = FrameHeader {
+    let build_header = |seq| {
+        let header_fields = FrameHeader {
             kind: FrameKind::Events,
             origin: SHARD.origin,
             shard: SHARD.no,
@@ -40,19 +40,19 @@ fn build_headers(count: u64) -> Vec<FrameHeader> {
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
         };
-        let header = Frame::build(fields, chain_hash, Bytes::from_static(b"ten events")).header;
-        chain_hash = header.chain_hash;
-        header
+        let build_header = Frame::build(header_fields, chain_hash, Bytes::from_static(b"ten events")).header;
+        chain_hash = build_header.chain_hash;
+        build_header
     };
-    (1..=count).map(header).collect()
+    (1..=count).map(build_header).collect()
 }
 
-/// Builds an index with frames 1 to 3, a checkpoint for 4 to 6, and `extra_frames` more from a producer with a slow
-/// clock.
+/// Builds an index with frames 1 to 3, a checkpoint frame that replaces the deleted frames 4 to 6, and `extra_frames`
+/// more frames from a producer with a slow clock.
 fn index_with_gap(extra_frames: u64) -> Index {
     let index = Index::open(std::sync::Arc::new(MemoryKeyValue::new())).unwrap();
     let headers = build_headers(9);
-    let effects = |seq: u64, time| FrameEffects {
+    let frame_effects = |seq: u64, time| FrameEffects {
         transaction: None,
         header: headers[seq as usize - 1],
         location: location(Seq(seq)),
@@ -60,18 +60,18 @@ fn index_with_gap(extra_frames: u64) -> Index {
         max_timestamp: Timestamp(time),
         state_rows: None,
     };
-    index.apply(SHARD, &[effects(1, 1), effects(2, 2), effects(3, 3)]).unwrap();
-    // The source has merged the checkpoint with all earlier frames.
-    let mut run = DroppedRun::new(&headers[0], Timestamp(1));
-    (2..=6).for_each(|seq| run.add(&headers[seq as usize - 1], Timestamp(seq)));
-    let run = run.for_replica(Seq(4), |_, _| Some(Offset::ZERO));
-    let skip_counts = index.skip_dropped_run(SHARD, &run, location(Seq(4))).unwrap();
+    index.apply(SHARD, &[frame_effects(1, 1), frame_effects(2, 2), frame_effects(3, 3)]).unwrap();
+    // On the source replica, one checkpoint frame covers frames 1 to 6.
+    let mut dropped_run = DroppedRun::new(&headers[0], Timestamp(1));
+    (2..=6).for_each(|seq| dropped_run.add(&headers[seq as usize - 1], Timestamp(seq)));
+    let dropped_run = dropped_run.for_replica(Seq(4), |_, _| Some(Offset::ZERO));
+    let skip_counts = index.skip_dropped_run(SHARD, &dropped_run, location(Seq(4))).unwrap();
     assert_eq!(
         (skip_counts.events, skip_counts.bytes),
         (3 * EVENTS_PER_FRAME, 30),
         "what it had is not counted again"
     );
-    let late_frames: Vec<_> = (7..7 + extra_frames).map(|seq| effects(seq, 5)).collect();
+    let late_frames: Vec<_> = (7..7 + extra_frames).map(|seq| frame_effects(seq, 5)).collect();
     index.apply(SHARD, &late_frames).unwrap();
     index
 }
@@ -84,9 +84,9 @@ fn lane_can_start_inside_gap() {
         assert_eq!(index.trim(lane(), Offset(45), now).unwrap().events, 3 * EVENTS_PER_FRAME);
         assert_eq!(index.lane(lane()).unwrap().unwrap().start, Offset(45), "{extra_frames} frames follow");
         index.trim(lane(), Offset(u64::MAX), now).unwrap();
-        let state = index.lane(lane()).unwrap().unwrap();
+        let lane_state = index.lane(lane()).unwrap().unwrap();
         assert_eq!(
-            (state.start, state.end),
+            (lane_state.start, lane_state.end),
             (Offset(60 + extra_frames * EVENTS_PER_FRAME), Offset(60 + extra_frames * EVENTS_PER_FRAME))
         );
     }
@@ -94,7 +94,7 @@ fn lane_can_start_inside_gap() {
 
 #[test]
 fn time_lookup_finds_earlier_events_after_gap() {
-    let offset_at = |time| index_with_gap(1).offset_at(lane(), Timestamp(time)).unwrap();
+    let offset_at = |time| index_with_gap(1).offset_at_time(lane(), Timestamp(time)).unwrap();
     assert_eq!((offset_at(2), offset_at(5), offset_at(7)), (Some(Offset(10)), Some(Offset(60)), None));
 }
 
@@ -105,6 +105,6 @@ fn reports_skipped_bytes_and_trimmed_lanes() {
     assert_eq!(index.lane_changes().take_changed(SHARD), None);
     index.trim(lane(), Offset(u64::MAX), Timestamp(100)).unwrap();
     assert_eq!(index.lane_changes().take_changed(SHARD), Some([lane()].into()));
-    let state = index.lane(lane()).unwrap().unwrap();
-    assert_eq!((state.bytes, state.start), (70, state.end), "what it adds up to stays");
+    let lane_state = index.lane(lane()).unwrap().unwrap();
+    assert_eq!((lane_state.total_bytes, lane_state.start), (70, lane_state.end), "what it adds up to stays");
 }

@@ -9,7 +9,7 @@ use meridian_storage::round::RoundHeader;
 use meridian_storage::volume::{file_name, file_number};
 use meridian_storage::{
     BLOCK_BYTES, ChainHash, Disk as _, DiskIdentity, Entry, Frame, PowerLoss, Promise, ReadOnlyDisk,
-    Recovered, Secret, SimDisk, Volume, VolumeConfig, WriteError,
+    Recovered, SimDisk, Volume, VolumeConfig, VolumeSecret, WriteError,
 };
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -33,7 +33,7 @@ fn shard_id() -> ShardId {
     shard(0)
 }
 
-fn secret() -> Secret {
+fn secret() -> VolumeSecret {
     DiskIdentity::read(&*formatted_disk(0)).expect("an identity").secret
 }
 
@@ -42,21 +42,21 @@ impl TestLog {
         Self { disk: formatted_disk(seed), frames: Vec::new(), promise: None, applied_seq: Seq::ZERO }
     }
 
-    /// Builds the entries of the next write: two frames, and a promise to go between them.
-    fn next_round(&self, payload: usize) -> (Vec<Frame>, Promise) {
+    /// Builds the entries of the next write: two frames, and a leader-epoch promise to go between them.
+    fn next_round(&self, payload_bytes: usize) -> (Vec<Frame>, Promise) {
         let mut chain_hash = self.frames.last().map_or(ChainHash::GENESIS, |last| last.header.chain_hash);
         let mut next = |seq: u64| {
-            let next = frame(shard_id(), Seq(seq), LogEpoch(1), chain_hash, vec![seq as u8; payload]);
+            let next = frame(shard_id(), Seq(seq), LogEpoch(1), chain_hash, vec![seq as u8; payload_bytes]);
             chain_hash = next.header.chain_hash;
             next
         };
-        let len = self.frames.len() as u64;
-        let frames = vec![next(len + 1), next(len + 2)];
-        (frames, Promise { shard: shard_id(), epoch: LeaderEpoch(len as u32 + 2), boot: Boot(1) })
+        let log_len = self.frames.len() as u64;
+        let frames = vec![next(log_len + 1), next(log_len + 2)];
+        (frames, Promise { shard: shard_id(), epoch: LeaderEpoch(log_len as u32 + 2), boot: Boot(1) })
     }
 
-    fn write(&mut self, volume: &mut Volume, payload: usize) -> Result<(), WriteError> {
-        let (frames, promise) = self.next_round(payload);
+    fn write(&mut self, volume: &mut Volume, payload_bytes: usize) -> Result<(), WriteError> {
+        let (frames, promise) = self.next_round(payload_bytes);
         let [first, second] = [0, 1].map(|index| Entry::Frame(frames[index].clone()));
         volume.write_round(&[first, Entry::Promise(promise), second])?;
         self.frames.extend(frames);
@@ -72,7 +72,7 @@ impl TestLog {
         let with_last_round = |(file, _): (u64, u64)| {
             let scanned = reader.scan(file).ok().flatten()?;
             let previous_round = scanned.header.ok()?.first_round - 1;
-            Some((file, scanned.rounds.last().map_or(previous_round, |round| round.header.number)))
+            Some((file, scanned.rounds.last().map_or(previous_round, |round| round.header.round_number)))
         };
         let files: Vec<(u64, u64)> = files.into_iter().filter_map(with_last_round).collect();
         self.applied_seq = Seq(self.frames.len() as u64);
@@ -83,8 +83,8 @@ impl TestLog {
     }
 
     fn open(&self) -> (Volume, Recovered) {
-        let applied = self.applied_seq;
-        Volume::open(self.disk.clone(), CONFIG, &|_| applied).expect("open volume")
+        let applied_seq = self.applied_seq;
+        Volume::open(self.disk.clone(), CONFIG, &|_| applied_seq).expect("open volume")
     }
 
     /// Returns whether the recovered state matches this log exactly.
@@ -92,18 +92,18 @@ impl TestLog {
         assert!(recovered.damage.is_empty() && !recovered.has_hidden_entries, "{:?}", recovered.damage);
         let recovered_state = recovered.shards.get(&shard_id()).cloned().unwrap_or_default();
         assert!(recovered_state.missing_seqs.is_empty() && recovered_state.unsure_from.is_none());
-        let read =
+        let read_frame =
             |(seq, location): &(Seq, _)| volume.reader().read_expecting(*location, shard_id(), *seq).ok();
-        let frames: Option<Vec<Frame>> = recovered_state.frames.iter().map(read).collect();
+        let frames: Option<Vec<Frame>> = recovered_state.frames.iter().map(read_frame).collect();
         frames.as_deref() == Some(&self.frames[self.applied_seq.0 as usize..])
             && recovered.promises.get(&shard_id()).copied() == self.promise
     }
 
-    /// Counts the stale rounds in recycled files.
-    fn leftover_rounds(&self) -> usize {
-        let names = self.disk.list().expect("list files");
-        let numbers = names.iter().filter_map(|name| file_number(name));
-        let rounds = numbers.flat_map(|number| {
+    /// Counts the write rounds that remain in recycled files from their earlier use.
+    fn count_stale_rounds(&self) -> usize {
+        let file_names = self.disk.list().expect("list files");
+        let file_numbers = file_names.iter().filter_map(|name| file_number(name));
+        let rounds = file_numbers.flat_map(|number| {
             let bytes = self.disk.contents(&file_name(number)).expect("a file");
             let round =
                 |offset| RoundHeader::decode_any_generation(&bytes[offset..], &secret(), offset as u64).ok();
@@ -125,9 +125,9 @@ fn inspect(disk: &SimDisk) -> Recovered {
     recovered_state.full_recovery
 }
 
-/// After a power cut at any step, exactly the synced rounds are recovered, plus at most the one in flight.
+/// After a power cut at any step, recovery finds exactly the synced writes, plus at most the write in flight.
 #[test]
-fn stale_rounds_never_reappear() {
+fn stale_writes_in_recycled_files_never_reappear() {
     let (mut runs_with_leftovers, mut torn_writes, mut surviving_writes) = (0, 0, 0);
     for seed in seeds(120) {
         let mut rng = Rng::seed_from_u64(seed);
@@ -136,36 +136,36 @@ fn stale_rounds_never_reappear() {
             let (mut volume, recovered) = log.open();
             if !log.matches_recovered(&volume, &recovered) {
                 // The write in flight at the crash survived whole, so add it to the model.
-                let payload =
+                let payload_bytes =
                     recovered.shards[&shard_id()].last_header.expect("a frame").payload_len as usize;
-                let (frames, promise) = log.next_round(payload);
+                let (frames, promise) = log.next_round(payload_bytes);
                 log.frames.extend(frames);
                 log.promise = Some(promise);
                 assert!(log.matches_recovered(&volume, &recovered), "seed {seed}: {recovered:?}");
                 surviving_writes += 1;
             }
             torn_writes += usize::from(recovered.torn_tail.is_some());
-            log.disk.crash_at(log.disk.ops() + rng.random_range(40..250));
-            let mut payload = PAYLOAD_BYTES;
+            log.disk.crash_at(log.disk.op_count() + rng.random_range(40..250));
+            let mut payload_bytes = PAYLOAD_BYTES;
             loop {
                 if rng.random_bool(0.1) {
-                    payload = [PAYLOAD_BYTES, 0, 700, 2000][rng.random_range(0..4)];
+                    payload_bytes = [PAYLOAD_BYTES, 0, 700, 2000][rng.random_range(0..4)];
                 }
                 let result = match rng.random_range(0..12) {
                     0 => log.release(&mut volume),
                     1 => volume.write_idle_round().map(drop),
-                    2 if rng.random_bool(0.1) => volume.erase_leftovers(),
-                    _ => log.write(&mut volume, payload),
+                    2 if rng.random_bool(0.1) => volume.erase_recycled_data(),
+                    _ => log.write(&mut volume, payload_bytes),
                 };
                 if result.is_err() {
                     break;
                 }
             }
             assert!(log.disk.crashed(), "seed {seed}");
-            let loss =
+            let power_loss =
                 [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][rng.random_range(0..3)];
-            log.disk.lose_power(loss);
-            runs_with_leftovers += usize::from(log.leftover_rounds() > 0);
+            log.disk.lose_power(power_loss);
+            runs_with_leftovers += usize::from(log.count_stale_rounds() > 0);
         }
         if seed.is_multiple_of(50) {
             let inspected = inspect(&log.disk);
@@ -175,8 +175,11 @@ fn stale_rounds_never_reappear() {
         }
     }
     println!("used again {runs_with_leftovers}, torn {torn_writes}, survived {surviving_writes}");
-    let counts = [runs_with_leftovers, torn_writes, surviving_writes];
-    assert!(std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > 10), "{counts:?}");
+    let coverage_counts = [runs_with_leftovers, torn_writes, surviving_writes];
+    assert!(
+        std::env::var("MERIDIAN_SEED").is_ok() || coverage_counts.iter().all(|count| *count > 10),
+        "{coverage_counts:?}"
+    );
 }
 
 /// Builds a log whose newest file has been recycled twice. Also returns that file's number and previous contents.
@@ -188,8 +191,8 @@ fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
             log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
         }
         log.release(&mut volume).expect("release files");
-        let names = log.disk.list().expect("list files");
-        let spare_files: BTreeMap<String, Vec<u8>> = names
+        let file_names = log.disk.list().expect("list files");
+        let spare_files: BTreeMap<String, Vec<u8>> = file_names
             .into_iter()
             .filter(|name| name.ends_with("-used"))
             .map(|name| (name.clone(), log.disk.contents(&name).expect("a file")))
@@ -202,7 +205,7 @@ fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
         }
         current_file = volume.reader().write_position().0;
         let new_contents = log.disk.contents(&file_name(current_file)).expect("a file");
-        // Pick a file whose old rounds had the same offsets, after a two-block header.
+        // Pick a recycled file whose old and new writes start at the same offsets, after a two-block header.
         let tail_range = 8 * BLOCK_BYTES..;
         let is_same_file = |bytes: &&Vec<u8>| {
             bytes[tail_range.clone()] == new_contents[tail_range.clone()]
@@ -237,11 +240,12 @@ fn stale_entries_are_not_accepted_after_lost_write() {
     let blocks: Vec<usize> = (2..new_contents.len() / BLOCK_BYTES).filter(is_written).collect();
     assert!(blocks.len() >= 6);
     let intact_frames = inspect(&log.disk).shards[&shard_id()].frames.clone();
-    let mut begins_with_a_record = 0;
-    // Skip the final empty round, since no later round proves that it was written.
+    let mut blocks_with_stale_record = 0;
+    // Skip the last block (an empty write round), because recovery can detect a lost write only if a later write
+    // follows.
     for block in &blocks[..blocks.len() - 1] {
         let offset = block * BLOCK_BYTES;
-        begins_with_a_record += usize::from(old_contents[offset] == 0x81);
+        blocks_with_stale_record += usize::from(old_contents[offset] == 0x81);
         let write_block = |bytes: &[u8]| {
             let open = log.disk.open(&name).expect("a file");
             open.write_at(&bytes[offset..offset + BLOCK_BYTES], offset as u64).expect("write block");
@@ -257,7 +261,7 @@ fn stale_entries_are_not_accepted_after_lost_write() {
         let recovered_state = &inspected.shards[&shard_id()];
         let promise = inspected.promises.get(&shard_id()).copied();
         assert!(promise == log.promise || recovered_state.promise_hidden, "block {block}: {promise:?}");
-        // Only that round's frames are lost, and the loss is reported.
+        // Only the frames of the dropped write are lost, and the loss is reported.
         let lost_seqs: Vec<Seq> = intact_frames
             .iter()
             .filter(|frame| !recovered_state.frames.contains(frame))
@@ -275,7 +279,7 @@ fn stale_entries_are_not_accepted_after_lost_write() {
             );
         }
     }
-    assert!(begins_with_a_record > 0, "the test aims right");
+    assert!(blocks_with_stale_record > 0, "the test aims right");
     assert!(inspect(&log.disk).damage.is_empty());
 }
 
@@ -290,7 +294,7 @@ fn erases_old_data_from_recycled_files() {
         if round % 30 == 0 {
             log.release(&mut volume).expect("release files");
         }
-        had_leftovers |= log.leftover_rounds() > 0;
+        had_leftovers |= log.count_stale_rounds() > 0;
         // Only the current file may still contain data from before it was recycled.
         let newest_file = volume.reader().write_position().0;
         for (file, _) in volume.reader().all_files() {
@@ -302,8 +306,8 @@ fn erases_old_data_from_recycled_files() {
     }
     assert!(had_leftovers);
     log.release(&mut volume).expect("release files");
-    volume.erase_leftovers().expect("erase leftovers");
-    assert_eq!(log.leftover_rounds(), 0);
+    volume.erase_recycled_data().expect("erase leftovers");
+    assert_eq!(log.count_stale_rounds(), 0);
     assert!(log.disk.list().expect("list files").iter().all(|name| !name.ends_with("-used")));
     log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
     log.disk.lose_power(PowerLoss::KeepNone);
@@ -334,8 +338,8 @@ fn released_list_survives_damaged_header_copy() {
 }
 
 #[test]
-fn old_records_do_not_complete_a_torn_round() {
-    let promises = |epoch| -> Vec<Entry> {
+fn stale_records_do_not_complete_torn_write() {
+    let promises_for_epoch = |epoch| -> Vec<Entry> {
         let promise = |no| Promise { shard: shard(no), epoch: LeaderEpoch(epoch), boot: Boot(1) };
         (0..40).map(promise).map(Entry::Promise).collect()
     };
@@ -344,8 +348,8 @@ fn old_records_do_not_complete_a_torn_round() {
         let disk = formatted_disk(seed);
         let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
         // Blocks 0 and 1 are the file's header and an empty round.
-        volume.write_round(&promises(1)).unwrap();
-        volume.write_round(&promises(2)).unwrap();
+        volume.write_round(&promises_for_epoch(1)).unwrap();
+        volume.write_round(&promises_for_epoch(2)).unwrap();
         let leftover_block = disk.contents(&file).unwrap()[2 * BLOCK_BYTES..3 * BLOCK_BYTES].to_vec();
         let raw_file = disk.open(&file).unwrap();
         raw_file
@@ -353,8 +357,8 @@ fn old_records_do_not_complete_a_torn_round() {
             .and_then(|()| raw_file.sync_data())
             .unwrap();
 
-        disk.crash_at(disk.ops() + 1 + seed % 4);
-        let _ = volume.write_round(&promises(3));
+        disk.crash_at(disk.op_count() + 1 + seed % 4);
+        let _ = volume.write_round(&promises_for_epoch(3));
         drop(volume);
         disk.lose_power(PowerLoss::KeepRandom);
         let (_, recovered) = Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap();

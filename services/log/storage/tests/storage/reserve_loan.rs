@@ -145,7 +145,9 @@ fn borrowed_file_stays_reserved_after_restart() {
     let writer = RunningWriter::start(&disk);
     let flush_rx = writer.publish(&frames[writer.next_seq.0 as usize - 1..][..1]);
     let files: Vec<(u64, u64)> = (1..=6)
-        .map(|file| (file, writer.reader.scan(file).unwrap().unwrap().rounds.last().unwrap().header.number))
+        .map(|file| {
+            (file, writer.reader.scan(file).unwrap().unwrap().rounds.last().unwrap().header.round_number)
+        })
         .collect();
     let released_files =
         writer.handle.release(&files, &[]).unwrap().expect("release should always have a file to roll to");

@@ -43,7 +43,7 @@ fn reports_damage_like_recovery_and_ignores_current_file() {
         disk.zero(&file_name(last_file), BLOCK_BYTES as u64 * rng.random_range(1..4), 2 * BLOCK_BYTES as u64);
         export_files(&disk, dir.path());
         let report = SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap();
-        assert_eq!((report.files as u64, report.damage), (last_file - 1, vec![]), "seed {seed}");
+        assert_eq!((report.file_count as u64, report.damage), (last_file - 1, vec![]), "seed {seed}");
         assert!(report.missing_files.is_empty(), "seed {seed}: {:?}", report.missing_files);
 
         disk.flip_bits(&file_name(rng.random_range(1..last_file)), rng.random_range(0..CONFIG.file_bytes), 1);
@@ -72,7 +72,7 @@ fn ignores_files_removed_during_scan() {
         }
     };
     let report = SealedFilesReport::read(&open_read_only(dir.path()), &remove_files).unwrap();
-    assert_eq!((report.files as u64, report.damage), (last_file - 2, vec![]));
+    assert_eq!((report.file_count as u64, report.damage), (last_file - 2, vec![]));
     assert!(report.missing_files.is_empty(), "{:?}", report.missing_files);
 }
 
@@ -84,6 +84,6 @@ fn reports_unreleased_file_as_missing() {
     export_files(&disk, dir.path());
     std::fs::remove_file(dir.path().join(file_name(2))).unwrap();
     let report = SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap();
-    assert_eq!((report.files as u64, report.damage), (last_file - 2, vec![]));
+    assert_eq!((report.file_count as u64, report.damage), (last_file - 2, vec![]));
     assert_eq!(report.missing_files, [2..=2]);
 }

@@ -1,8 +1,8 @@
 //! Seeded tests of the volume on the simulated disk, with power loss, kills, EIO or a full disk at any operation.
 //!
-//! Covers faults 1, 7, 8 (roll), 9, 31 (volume side), 35 (replay) and 37. Every recovery must yield the acknowledged
-//! rounds, plus at most the whole round in flight. Each frame keeps its bytes, order and location, and no truncated
-//! frame reappears.
+//! Every recovery must yield the acknowledged writes, plus at most the whole write in flight. Each frame keeps its
+//! bytes, order and location, and no truncated frame reappears. Covers faults 1, 7, 8, 9, 31, 35 and 37 of the fault
+//! model.
 
 use std::io;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ struct Coverage {
     successful_opens: u64,
     acknowledged_writes: u64,
     torn_writes: u64,
-    survived_unacknowledged: u64,
+    surviving_unacked_writes: u64,
     crashed_in_open: u64,
     crashed_in_write: u64,
     sync_errors: u64,
@@ -49,14 +49,14 @@ struct Harness {
 impl Harness {
     fn new(seed: u64, bug: Option<DiskBug>) -> Self {
         let mut rng = Rng::seed_from_u64(seed);
-        let blocks = rng.random_range(8..24);
+        let blocks_per_file = rng.random_range(8..24);
         let config = VolumeConfig {
-            file_bytes: blocks * 4096,
+            file_bytes: blocks_per_file * 4096,
             max_round_bytes: 4096,
             spare_files: rng.random_range(0..3),
             reserve_bytes: [0, 16 * 4096][rng.random_range(0..2)],
         };
-        let shards = rng.random_range(1..5);
+        let shard_count = rng.random_range(1..5);
         let disk = formatted_disk(seed);
         let volume_disk: Arc<dyn Disk> = match bug {
             Some(bug) => Arc::new(BuggyDisk { disk: disk.clone(), bug }),
@@ -70,7 +70,7 @@ impl Harness {
             config,
             acked_model: VolumeModel::default(),
             in_flight_model: None,
-            applied_seqs: vec![0; shards],
+            applied_seqs: vec![0; shard_count],
             epoch: 1,
         }
     }
@@ -78,9 +78,10 @@ impl Harness {
     /// Opens the volume and checks it against the model. `None` if a crash or I/O error interrupts the open.
     fn open(&mut self, coverage: &mut Coverage) -> Option<Volume> {
         let replay_from_start = self.rng.random_bool(0.5);
-        let marks = self.applied_seqs.clone();
-        let applied = move |id: ShardId| Seq(if replay_from_start { 0 } else { marks[id.no.0 as usize] });
-        let (volume, recovered) = match Volume::open(self.volume_disk.clone(), self.config, &applied) {
+        let applied_seqs = self.applied_seqs.clone();
+        let applied_seq_of =
+            move |id: ShardId| Seq(if replay_from_start { 0 } else { applied_seqs[id.no.0 as usize] });
+        let (volume, recovered) = match Volume::open(self.volume_disk.clone(), self.config, &applied_seq_of) {
             Ok(opened) => opened,
             Err(VolumeError::Io { .. }) => return None,
             Err(error) => panic!("seed {}: {error}", self.seed),
@@ -88,11 +89,12 @@ impl Harness {
         coverage.successful_opens += 1;
         coverage.torn_writes += u64::from(recovered.torn_tail.is_some());
         let reader = volume.reader();
-        if let Some(difference) = self.acked_model.first_difference(&recovered, &reader, &applied) {
+        if let Some(difference) = self.acked_model.first_difference(&recovered, &reader, &applied_seq_of) {
             let in_flight = self.in_flight_model.take();
-            match in_flight.map(|model| (model.first_difference(&recovered, &reader, &applied), model)) {
+            match in_flight.map(|model| (model.first_difference(&recovered, &reader, &applied_seq_of), model))
+            {
                 Some((None, model)) => {
-                    coverage.survived_unacknowledged += 1;
+                    coverage.surviving_unacked_writes += 1;
                     // Recovery found the in-flight write, so it now counts as acknowledged.
                     self.acked_model = model;
                 }
@@ -113,25 +115,26 @@ impl Harness {
         for _ in 0..self.rng.random_range(1..6) {
             let shard_no = self.rng.random_range(0..self.applied_seqs.len());
             let id = shard(shard_no as u16);
-            let len = updated_model.shards.get(&id).map_or(0, |log| log.len() as u64);
+            let log_len = updated_model.shards.get(&id).map_or(0, |log| log.len() as u64);
             let entry = match self.rng.random_range(0..20) {
                 0 => Entry::Promise(Promise {
                     shard: id,
                     epoch: LeaderEpoch(self.rng.random()),
                     boot: Boot(self.rng.random()),
                 }),
-                1 | 2 if len > self.applied_seqs[shard_no] => {
+                1 | 2 if log_len > self.applied_seqs[shard_no] => {
                     self.epoch += 1;
                     coverage.truncations += 1;
                     Entry::Truncation {
                         shard: id,
-                        from: Seq(self.rng.random_range(self.applied_seqs[shard_no] + 1..=len + 1)),
+                        from: Seq(self.rng.random_range(self.applied_seqs[shard_no] + 1..=log_len + 1)),
                     }
                 }
                 _ => {
-                    let max_len = [0, 10, 600, 4000, 9000][self.rng.random_range(0..5)];
-                    let payload =
-                        (0..self.rng.random_range(0..=max_len)).map(|_| self.rng.random()).collect();
+                    let max_payload_bytes = [0, 10, 600, 4000, 9000][self.rng.random_range(0..5)];
+                    let payload = (0..self.rng.random_range(0..=max_payload_bytes))
+                        .map(|_| self.rng.random())
+                        .collect();
                     Entry::Frame(updated_model.next_frame(id, LogEpoch(self.epoch), payload))
                 }
             };
@@ -141,7 +144,7 @@ impl Harness {
         entries
     }
 
-    /// Writes a random number of rounds, stopping at a fatal error.
+    /// Performs a random number of writes, stopping at a fatal error.
     fn write(&mut self, volume: &mut Volume, coverage: &mut Coverage) {
         for _ in 0..self.rng.random_range(0..12) {
             match self.rng.random_range(0..8) {
@@ -149,9 +152,9 @@ impl Harness {
                 1 if matches!(volume.fill_pool(), Err(WriteError::Fatal(_))) => return,
                 2 => {
                     for (shard_no, applied) in self.applied_seqs.iter_mut().enumerate() {
-                        let log =
+                        let log_len =
                             self.acked_model.shards.get(&shard(shard_no as u16)).map_or(0, Vec::len) as u64;
-                        *applied = self.rng.random_range(*applied..=log);
+                        *applied = self.rng.random_range(*applied..=log_len);
                     }
                 }
                 3 => self.disk.set_capacity(self.disk.used_bytes() + self.rng.random_range(0..3) * 30_000),
@@ -172,7 +175,7 @@ impl Harness {
                     let mut model = self.acked_model.clone();
                     model.apply(&entries, None);
                     self.in_flight_model = Some(model);
-                    // Fault 9: the volume stays failed even though the disk works again.
+                    // After a fatal error, the volume rejects writes even though the disk works again.
                     let retry_result = volume.write_round(&entries);
                     assert!(
                         matches!(retry_result, Err(WriteError::Fatal(_))),
@@ -190,7 +193,7 @@ impl Harness {
     fn run_one_process(&mut self, coverage: &mut Coverage) {
         let fault_kind = self.rng.random_range(0..5);
         match fault_kind {
-            0 => self.disk.crash_at(self.disk.ops() + self.rng.random_range(1..60)),
+            0 => self.disk.crash_at(self.disk.op_count() + self.rng.random_range(1..60)),
             1 => self.disk.fail_sync(self.rng.random_range(0..20)),
             2 => self.disk.fail_write(self.rng.random_range(0..20)),
             _ => {}
@@ -221,27 +224,28 @@ impl Harness {
             self.run_one_process(coverage);
         }
         assert!(self.open(coverage).is_some(), "seed {seed}: a disk without trouble opens");
-        // Fault 37: the recovered state must not depend on the page cache.
+        // The recovered state must not depend on the page cache.
         self.disk.lose_power(PowerLoss::KeepNone);
         assert!(self.open(coverage).is_some(), "seed {seed}");
-        let names = self.disk.list().unwrap();
-        coverage.rolled_files += names.iter().filter(|name| name.ends_with(".rounds")).count() as u64 - 1;
+        let file_names = self.disk.list().unwrap();
+        coverage.rolled_files +=
+            file_names.iter().filter(|name| name.ends_with(".rounds")).count() as u64 - 1;
     }
 }
 
 #[test]
-fn recovers_exactly_the_acknowledged_rounds() {
+fn recovers_exactly_the_acknowledged_writes() {
     let mut coverage = Coverage::default();
     for seed in seeds(2_000) {
         Harness::new(seed, None).run(&mut coverage);
     }
     println!("{coverage:?}");
     if std::env::var("MERIDIAN_SEED").is_err() {
-        let counts = [
+        let coverage_counts = [
             coverage.successful_opens / 10,
             coverage.acknowledged_writes,
             coverage.torn_writes,
-            coverage.survived_unacknowledged,
+            coverage.surviving_unacked_writes,
             coverage.crashed_in_open,
             coverage.crashed_in_write,
             coverage.sync_errors,
@@ -250,7 +254,10 @@ fn recovers_exactly_the_acknowledged_rounds() {
             coverage.truncations,
             coverage.rolled_files,
         ];
-        assert!(counts.iter().all(|count| *count > 50), "something hardly ever happened: {coverage:?}");
+        assert!(
+            coverage_counts.iter().all(|count| *count > 50),
+            "something hardly ever happened: {coverage:?}"
+        );
     }
 }
 
@@ -344,7 +351,7 @@ impl DiskFile for BuggyFile {
     }
 }
 
-/// Checks the test itself: the model must detect the omission of any step that makes a round durable.
+/// Checks the test itself: the model must detect a disk that skips any step needed to make a write durable.
 #[test]
 fn model_detects_injected_disk_bugs() {
     for (bug, seed_count) in [
@@ -362,7 +369,7 @@ fn model_detects_injected_disk_bugs() {
     }
 }
 
-/// Fault 8: crashes at each operation of creating a volume and rolling files, with every kind of power loss.
+/// Crashes at each disk operation of creating a volume and rolling to a new file, with every kind of power loss.
 #[test]
 fn survives_crash_at_each_step_of_file_roll() {
     let config =
@@ -371,7 +378,7 @@ fn survives_crash_at_each_step_of_file_roll() {
     for seed in seeds(12) {
         for step in 1.. {
             let disk = formatted_disk(seed * 1000 + step);
-            disk.crash_at(disk.ops() + step);
+            disk.crash_at(disk.op_count() + step);
             let mut model = VolumeModel::default();
             let mut in_flight = None;
             if let Ok((mut volume, _)) = Volume::open(disk.clone(), config, &applied) {
@@ -389,12 +396,13 @@ fn survives_crash_at_each_step_of_file_roll() {
                 }
             }
             let crashed = disk.crashed();
-            let losses = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom];
+            let power_loss_modes = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom];
             match (seed % 4) as usize {
                 3 => disk.kill(),
-                n => disk.lose_power(losses[n]),
+                n => disk.lose_power(power_loss_modes[n]),
             }
-            // Restart twice and write past the next roll, to check that file numbers, generations and rounds continue.
+            // Restart twice and write into a new file, to check that the numbering of files and write rounds
+            // continues.
             for restart in 0..2 {
                 let (mut volume, recovered) = Volume::open(disk.clone(), config, &applied)
                     .unwrap_or_else(|error| panic!("seed {seed}, step {step}: {error}"));
@@ -421,7 +429,7 @@ fn survives_crash_at_each_step_of_file_roll() {
     }
 }
 
-/// Fault 35: frames are truncated after an election and replaced in a later epoch, with a crash at each operation.
+/// Truncates frames as after an election and replaces them in a later epoch, with a crash at each disk operation.
 #[test]
 fn truncated_frame_never_reappears() {
     let config =
@@ -434,7 +442,7 @@ fn truncated_frame_never_reappears() {
             let mut model = VolumeModel::default();
             let mut epoch = 1;
             let mut in_flight = None;
-            disk.crash_at(disk.ops() + step);
+            disk.crash_at(disk.op_count() + step);
             'writes: for _ in 0..4 {
                 let mut rounds = Vec::new();
                 let mut updated_model = model.clone();
@@ -450,7 +458,7 @@ fn truncated_frame_never_reappears() {
                 }
                 rounds.push(round);
                 epoch += 1;
-                // Write the truncation either in its own round or together with the replacement frame.
+                // Write the truncation either on its own or in the same write as the replacement frame.
                 let last_seq = updated_model.shards[&shard(0)].len() as u64;
                 let truncation = Entry::Truncation { shard: shard(0), from: Seq(last_seq - 1) };
                 updated_model.apply(std::slice::from_ref(&truncation), None);

@@ -15,8 +15,8 @@ use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
     BLOCK_BYTES, ChainHash, DamageKind, Disk, DiskIdentity, Entry, FRAME_HEADER_BYTES, Frame, FrameLocation,
-    PowerLoss, Promise, ReadError, ReadOnlyDisk, Recovered, Secret, SimDisk, Volume, VolumeConfig,
-    VolumeError, VolumeReader,
+    PowerLoss, Promise, ReadError, ReadOnlyDisk, Recovered, SimDisk, Volume, VolumeConfig, VolumeError,
+    VolumeReader, VolumeSecret,
 };
 use meridian_types::{Boot, ClusterUuid, DiskUuid, LeaderEpoch, LogEpoch, NodeId, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -25,7 +25,7 @@ use rand::{RngExt, SeedableRng};
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
 
-fn open(disk: &Arc<SimDisk>) -> (Volume, Recovered) {
+fn open_volume(disk: &Arc<SimDisk>) -> (Volume, Recovered) {
     Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open damaged volume")
 }
 
@@ -33,7 +33,7 @@ fn volume_files(disk: &SimDisk) -> Vec<String> {
     disk.list().unwrap().into_iter().filter(|name| name.ends_with(".rounds")).collect()
 }
 
-fn secret() -> Secret {
+fn secret() -> VolumeSecret {
     let disk = SimDisk::new(0);
     let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
     DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, VOLUME_SECRET).unwrap().secret
@@ -59,19 +59,19 @@ fn round_headers(disk: &SimDisk, name: &str) -> Vec<RoundHeader> {
 /// Builds a volume of several files, with truncations and promises, that ends in an empty round.
 fn build_volume(seed: u64, rng: &mut Rng) -> (Arc<SimDisk>, VolumeModel) {
     let disk = formatted_disk(seed);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let mut model = VolumeModel::default();
     let mut epoch = 1;
     for _ in 0..rng.random_range(8..30) {
-        let mut round = Vec::new();
+        let mut round_entries = Vec::new();
         for _ in 0..rng.random_range(1..5) {
             let id = shard(rng.random_range(0..3));
-            let len = model.shards.get(&id).map_or(0, |log| log.len() as u64);
+            let log_len = model.shards.get(&id).map_or(0, |log| log.len() as u64);
             let entry = match rng.random_range(0..12) {
                 0 => Entry::Promise(Promise { shard: id, epoch: LeaderEpoch(epoch), boot: Boot(1) }),
-                1 if len > 0 => {
+                1 if log_len > 0 => {
                     epoch += 1;
-                    Entry::Truncation { shard: id, from: Seq(rng.random_range(1..=len)) }
+                    Entry::Truncation { shard: id, from: Seq(rng.random_range(1..=log_len)) }
                 }
                 _ => {
                     let payload = vec![rng.random(); rng.random_range(0..5000)];
@@ -79,11 +79,11 @@ fn build_volume(seed: u64, rng: &mut Rng) -> (Arc<SimDisk>, VolumeModel) {
                 }
             };
             model.apply(std::slice::from_ref(&entry), None);
-            round.push(entry);
+            round_entries.push(entry);
         }
-        let locations = volume.write_round(&round).unwrap();
+        let locations = volume.write_round(&round_entries).unwrap();
         // Record the locations of the frames that are still in the model.
-        for (entry, location) in round.iter().zip(locations) {
+        for (entry, location) in round_entries.iter().zip(locations) {
             if let Entry::Frame(frame) = entry
                 && let Some(log) = model.shards.get_mut(&frame.header.shard_id())
                 && let Some(modelled) = log.iter_mut().find(|(modelled, _)| modelled == frame)
@@ -161,15 +161,15 @@ fn reports_mid_log_damage_without_truncating() {
     for seed in seeds(3_000) {
         let mut rng = Rng::seed_from_u64(seed);
         let (disk, model) = build_volume(seed, &mut rng);
-        let names = volume_files(&disk);
-        let file_index = rng.random_range(0..names.len());
-        let (name, is_last) = (&names[file_index], file_index + 1 == names.len());
+        let file_names = volume_files(&disk);
+        let file_index = rng.random_range(0..file_names.len());
+        let (name, is_last) = (&file_names[file_index], file_index + 1 == file_names.len());
         let file_rounds = round_headers(&disk, name);
-        let end = file_rounds.last().map_or(BLOCK_BYTES as u64, |last| {
-            // Exclude the final empty round, since no later round proves that it was written.
+        let damageable_end = file_rounds.last().map_or(BLOCK_BYTES as u64, |last| {
+            // Exclude the last (empty) write round, because recovery can detect damage only if a later write follows.
             if is_last { last.byte_offset } else { last.byte_offset + last.padded_len() }
         });
-        let number = file_index as u64 + 1;
+        let file_number = file_index as u64 + 1;
         let mut damaged_frame = None;
         match rng.random_range(0..10) {
             0 if !is_last => {
@@ -180,13 +180,15 @@ fn reports_mid_log_damage_without_truncating() {
                 disk.flip_bits(name, rng.random_range(0..48), 1 << rng.random_range(0..8));
                 headers += 1;
             }
-            2 | 3 if end > BLOCK_BYTES as u64 => {
-                let byte_offset = rng.random_range(1..end / BLOCK_BYTES as u64) * BLOCK_BYTES as u64;
-                let blocks = rng.random_range(1..4).min((end - byte_offset) / BLOCK_BYTES as u64);
-                disk.zero(name, byte_offset, blocks * BLOCK_BYTES as u64);
+            2 | 3 if damageable_end > BLOCK_BYTES as u64 => {
+                let byte_offset =
+                    rng.random_range(1..damageable_end / BLOCK_BYTES as u64) * BLOCK_BYTES as u64;
+                let damaged_block_count =
+                    rng.random_range(1..4).min((damageable_end - byte_offset) / BLOCK_BYTES as u64);
+                disk.zero(name, byte_offset, damaged_block_count * BLOCK_BYTES as u64);
             }
-            _ if end > BLOCK_BYTES as u64 => {
-                let byte_offset = rng.random_range(BLOCK_BYTES as u64..end);
+            _ if damageable_end > BLOCK_BYTES as u64 => {
+                let byte_offset = rng.random_range(BLOCK_BYTES as u64..damageable_end);
                 disk.flip_bits(name, byte_offset, 1 << rng.random_range(0..8));
                 damaged_frame =
                     model.shards.iter().flat_map(|(id, log)| log.iter().map(move |f| (*id, f))).find_map(
@@ -194,7 +196,7 @@ fn reports_mid_log_damage_without_truncating() {
                             let location = (*location)?;
                             let payload = location.byte_offset + FRAME_HEADER_BYTES as u64
                                 ..location.byte_offset + u64::from(location.len);
-                            (location.file_number == number && payload.contains(&byte_offset))
+                            (location.file_number == file_number && payload.contains(&byte_offset))
                                 .then_some((id, frame.header.seq))
                         },
                     );
@@ -204,7 +206,7 @@ fn reports_mid_log_damage_without_truncating() {
         disk.lose_power(PowerLoss::KeepNone);
         // Inspection uses real files and is slow, so run it for only some seeds.
         let inspected = seed.is_multiple_of(30).then(|| inspect(&disk));
-        let (mut volume, recovered) = open(&disk);
+        let (mut volume, recovered) = open_volume(&disk);
         if let Some(inspected) = inspected {
             assert_eq!(
                 (&inspected.startup_recovery, &inspected.full_recovery),
@@ -220,7 +222,7 @@ fn reports_mid_log_damage_without_truncating() {
         unsure += recovered.shards.values().filter(|shard| shard.unsure_from.is_some()).count();
         harmless_runs += u64::from(recovered.damage.is_empty());
         if let Some((id, seq)) = damaged_frame {
-            // With the round header intact, only the damaged frame is lost.
+            // The write round's header is intact, so only the damaged frame is lost.
             payload_hits += 1;
             assert!(!recovered.has_hidden_entries, "seed {seed}");
             assert!(
@@ -232,8 +234,8 @@ fn reports_mid_log_damage_without_truncating() {
                 recovered.damage
             );
             for (other, recovered_shard) in &recovered.shards {
-                let expected: Vec<_> = (*other == id).then_some(seq..=seq).into_iter().collect();
-                assert_eq!(recovered_shard.missing_seqs, expected, "seed {seed}: {other}");
+                let expected_missing_seqs: Vec<_> = (*other == id).then_some(seq..=seq).into_iter().collect();
+                assert_eq!(recovered_shard.missing_seqs, expected_missing_seqs, "seed {seed}: {other}");
                 assert_eq!(recovered_shard.unsure_from, None, "seed {seed}: {other}");
                 assert_eq!(
                     recovered_shard.last_header,
@@ -262,13 +264,14 @@ fn reports_mid_log_damage_without_truncating() {
             written_frames.push((id, next_frame));
         }
         disk.lose_power(PowerLoss::KeepRandom);
-        let (volume, reopened) = open(&disk);
+        let (volume, reopened) = open_volume(&disk);
         let reader = volume.reader();
         for (id, frame) in written_frames {
             let recovered_shard = &reopened.shards[&id];
             let location = recovered_shard.frames.iter().find(|(seq, _)| *seq == frame.header.seq);
-            let read = location.map(|(seq, location)| reader.read_expecting(*location, id, *seq).unwrap());
-            assert_eq!(read, Some(frame), "seed {seed}: written after the damage");
+            let frame_read_back =
+                location.map(|(seq, location)| reader.read_expecting(*location, id, *seq).unwrap());
+            assert_eq!(frame_read_back, Some(frame), "seed {seed}: written after the damage");
         }
         assert_eq!(reopened.damage, recovered.damage, "seed {seed}");
     }
@@ -286,7 +289,7 @@ fn reports_mid_log_damage_without_truncating() {
 #[test]
 fn every_read_detects_bit_flips() {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, b"some bytes".to_vec());
     let location = volume.write_round(&[Entry::Frame(first_frame.clone())]).unwrap()[0].unwrap();
     let reader = volume.reader();
@@ -329,7 +332,7 @@ fn every_read_detects_bit_flips() {
 #[test]
 fn extent_reads_match_single_reads() {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let mut locations = Vec::new();
     let mut chain_hash = ChainHash::GENESIS;
     // Write frames of many sizes across several files.
@@ -366,11 +369,11 @@ fn extent_reads_match_single_reads() {
 #[test]
 fn reports_hidden_log_start_as_missing() {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10]);
     let second_frame = frame(shard(0), Seq(2), LogEpoch(1), first_frame.header.chain_hash, vec![2; 10]);
     let location = volume.write_round(&[Entry::Frame(first_frame)]).unwrap()[0].unwrap();
-    // A doubt record accounts only for damage that existed when it was written, not for later damage.
+    // An `Entry::Doubt` records that frames may be lost. It accounts only for damage that existed when it was written.
     volume.write_round(&[Entry::Doubt { shard: shard(0), from: Some(Seq(1)) }]).unwrap();
     volume.write_round(&[Entry::Frame(second_frame), Entry::Doubt { shard: shard(0), from: None }]).unwrap();
     drop(volume);
@@ -390,32 +393,32 @@ fn reports_hidden_log_start_as_missing() {
 /// Recovery must report that damage may have hidden a promise, because later frames may be from earlier epochs and
 /// cannot rule it out.
 #[test]
-fn reports_possibly_hidden_promise() {
+fn reports_epoch_promise_possibly_lost_to_damage() {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let promise =
         |epoch| Entry::Promise(Promise { shard: shard(0), epoch: LeaderEpoch(epoch), boot: Boot(1) });
     volume.write_round(&[promise(6)]).unwrap();
     let first_frame = frame(shard(0), Seq(1), LogEpoch(3), ChainHash::GENESIS, vec![1; 10]);
     volume.write_round(&[Entry::Frame(first_frame)]).unwrap();
     volume.write_idle_round().unwrap();
-    let is_hidden = || open(&disk).1.shards[&shard(0)].promise_hidden;
+    let is_hidden = || open_volume(&disk).1.shards[&shard(0)].promise_hidden;
     assert!(!is_hidden());
     let byte_offset = round_headers(&disk, &file_name(1))[1].byte_offset;
     disk.flip_bits(&file_name(1), byte_offset + 64, 1);
     assert!(is_hidden());
-    open(&disk).0.write_round(&[Entry::Doubt { shard: shard(0), from: Some(Seq(2)) }]).unwrap();
+    open_volume(&disk).0.write_round(&[Entry::Doubt { shard: shard(0), from: Some(Seq(2)) }]).unwrap();
     assert!(is_hidden(), "it may have been damaged after that");
-    open(&disk).0.write_round(&[promise(6)]).unwrap();
+    open_volume(&disk).0.write_round(&[promise(6)]).unwrap();
     assert!(!is_hidden());
 }
 
 /// A replica that may have lost frames can truncate more than it lost. Frames that it then receives again must not be
 /// reported as missing.
 #[test]
-fn frame_replaced_below_doubt_is_not_missing() {
+fn frame_refetched_after_possible_loss_is_not_missing() {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let mut frames = vec![frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10])];
     for (seq, epoch) in [(2, 1), (2, 2)] {
         frames.push(frame(
@@ -426,15 +429,15 @@ fn frame_replaced_below_doubt_is_not_missing() {
             vec![epoch as u8; 10],
         ));
     }
-    let doubt = |from| Entry::Doubt { shard: shard(0), from };
+    let doubt_entry = |from| Entry::Doubt { shard: shard(0), from };
     let [first_frame, second_frame, replacement_frame] =
         <[_; 3]>::try_from(frames).unwrap().map(Entry::Frame);
-    volume.write_round(&[first_frame, second_frame, doubt(Some(Seq(3)))]).unwrap();
+    volume.write_round(&[first_frame, second_frame, doubt_entry(Some(Seq(3)))]).unwrap();
     volume.write_round(&[Entry::Truncation { shard: shard(0), from: Seq(2) }]).unwrap();
-    volume.write_round(&[doubt(Some(Seq(3))), replacement_frame, doubt(None)]).unwrap();
+    volume.write_round(&[doubt_entry(Some(Seq(3))), replacement_frame, doubt_entry(None)]).unwrap();
     volume.write_idle_round().unwrap();
     drop(volume);
-    let recovered_shard = open(&disk).1.shards.remove(&shard(0)).unwrap();
+    let recovered_shard = open_volume(&disk).1.shards.remove(&shard(0)).unwrap();
     assert_eq!(
         (
             recovered_shard.end_seq,
@@ -447,9 +450,9 @@ fn frame_replaced_below_doubt_is_not_missing() {
 }
 
 #[test]
-fn falls_back_to_last_intact_applied_mark() {
+fn falls_back_to_last_intact_applied_seq() {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let mut chain_hash = ChainHash::GENESIS;
     for seq in 1..=3 {
         let next_frame = frame(shard(0), Seq(seq), LogEpoch(1), chain_hash, vec![1; 10]);
@@ -459,47 +462,50 @@ fn falls_back_to_last_intact_applied_mark() {
     }
     volume.write_idle_round().unwrap();
     drop(volume);
-    let marks = || {
-        let recovered_shard = open(&disk).1.shards.remove(&shard(0)).unwrap();
+    let recover_seqs = || {
+        let recovered_shard = open_volume(&disk).1.shards.remove(&shard(0)).unwrap();
         (recovered_shard.end_seq, recovered_shard.applied_seq, recovered_shard.unsure_from)
     };
-    assert_eq!(marks(), (Seq(3), Seq(2), None));
-    // Round index 0 is the empty round written at startup.
+    assert_eq!(recover_seqs(), (Seq(3), Seq(2), None));
+    // Index 3 is the third write, because startup writes an empty round first.
     let third_write_start = round_headers(&disk, &file_name(1))[3].byte_offset;
     disk.flip_bits(&file_name(1), third_write_start + 64, 1);
-    assert_eq!(marks(), (Seq(2), Seq(1), Some(Seq(1))));
+    assert_eq!(recover_seqs(), (Seq(2), Seq(1), Some(Seq(1))));
 }
 
-/// A doubt record accounts only for earlier damage. Frames damaged later are still reported, because the truncation
-/// record shows that they existed.
+/// An `Entry::Doubt` (a record of possibly lost frames) accounts only for earlier damage. Frames damaged later are
+/// still reported, because the truncation record shows that they existed.
 #[test]
 fn reports_new_damage_before_old_doubt() {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10]);
     let location = volume.write_round(&[Entry::Frame(first_frame)]).unwrap()[0].unwrap();
-    let doubt = |from| Entry::Doubt { shard: shard(0), from };
-    volume.write_round(&[doubt(Some(Seq(1))), Entry::Truncation { shard: shard(0), from: Seq(2) }]).unwrap();
-    volume.write_round(&[doubt(None)]).unwrap();
+    let doubt_entry = |from| Entry::Doubt { shard: shard(0), from };
+    volume
+        .write_round(&[doubt_entry(Some(Seq(1))), Entry::Truncation { shard: shard(0), from: Seq(2) }])
+        .unwrap();
+    volume.write_round(&[doubt_entry(None)]).unwrap();
     drop(volume);
-    let (_, undamaged) = open(&disk);
+    let (_, undamaged) = open_volume(&disk);
     assert_eq!(
         (undamaged.shards[&shard(0)].missing_seqs.len(), undamaged.shards[&shard(0)].unsure_from),
         (0, None)
     );
     disk.flip_bits(&file_name(1), location.byte_offset, 1);
-    let (_, recovered) = open(&disk);
+    let (_, recovered) = open_volume(&disk);
     assert_eq!(recovered.shards[&shard(0)].missing_seqs, [Seq(1)..=Seq(1)]);
 }
 
-/// Writes a payload that looks like a round sealed with `secret`, and destroys the real round's header. Returns the
-/// last recovered seq.
-fn recover_with_forged_round(secret: &Secret) -> Option<Seq> {
+/// Writes a frame whose payload imitates a write round with a CRC seeded by `secret`, then destroys the header of the
+/// real round. Returns the last recovered seq.
+fn recover_with_forged_round(secret: &VolumeSecret) -> Option<Seq> {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10]);
     volume.write_round(&[Entry::Frame(first_frame.clone())]).unwrap();
-    // The next round starts at block 3, and its payload 152 bytes later. The forged round starts at block 4.
+    // The next real write starts at block 3, and its payload 152 bytes later. The forged write round starts at block
+    // 4, inside that payload.
     let (byte_offset, number) = (4 * BLOCK_BYTES as u64, volume.next_round() + 1);
     let mut forged_round = RoundBuilder::new(BLOCK_BYTES);
     let forged_frame = Frame::build(
@@ -516,29 +522,31 @@ fn recover_with_forged_round(secret: &Secret) -> Option<Seq> {
     assert_eq!(location.byte_offset, 3 * BLOCK_BYTES as u64 + 64, "the test aims right");
     volume.write_idle_round().unwrap();
     disk.zero(&file_name(1), 3 * BLOCK_BYTES as u64, 512);
-    let (_, recovered) = open(&disk);
+    let (_, recovered) = open_volume(&disk);
     assert!(recovered.has_hidden_entries && recovered.torn_tail.is_none());
     recovered.shards[&shard(0)].last_header.map(|last| last.seq)
 }
 
 #[test]
 fn payload_cannot_forge_round_header_without_volume_secret() {
-    let foreign = SimDisk::new(0);
+    let foreign_disk = SimDisk::new(0);
     let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-    let foreign =
-        DiskIdentity::format_with(&foreign, cluster, NodeId(1), uuid, *b"guessed by some1").unwrap().secret;
-    assert_eq!(recover_with_forged_round(&foreign), Some(Seq(1)));
+    let foreign_disk =
+        DiskIdentity::format_with(&foreign_disk, cluster, NodeId(1), uuid, *b"guessed by some1")
+            .unwrap()
+            .secret;
+    assert_eq!(recover_with_forged_round(&foreign_disk), Some(Seq(1)));
     // The forgery succeeds with the volume's own secret, which shows that the secret is the protection.
     assert_eq!(recover_with_forged_round(&secret()), Some(Seq(2)));
 }
 
 #[test]
-fn rounds_of_another_generation_are_free_space() {
+fn writes_from_earlier_file_use_count_as_free_space() {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10]);
     volume.write_round(&[Entry::Frame(first_frame.clone())]).unwrap();
-    // Build the file's next round as an earlier generation would have written it.
+    // Build a stale write round, like one left in the file from before it was recycled.
     let mut stale_round = RoundBuilder::new(BLOCK_BYTES);
     stale_round.push(&Entry::Frame(frame(
         shard(0),
@@ -551,7 +559,7 @@ fn rounds_of_another_generation_are_free_space() {
     for (generation, last) in [(7, Seq(1)), (1, Seq(2))] {
         let bytes = stale_round.seal(&secret(), generation, number, byte_offset).to_vec();
         disk.open(&file_name(1)).unwrap().write_at(&bytes, byte_offset).unwrap();
-        let (_, recovered) = open(&disk);
+        let (_, recovered) = open_volume(&disk);
         assert_eq!(
             recovered.shards[&shard(0)].last_header.map(|l| l.seq),
             Some(last),
@@ -565,15 +573,15 @@ fn rounds_of_another_generation_are_free_space() {
 #[test]
 fn rejects_newer_version_without_writing() {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     volume.write_round(&[Entry::Truncation { shard: shard(0), from: Seq(1) }]).unwrap();
     let byte_offset = 3 * BLOCK_BYTES as u64;
-    let seal = |mut header: [u8; 64]| {
+    let with_valid_crc = |mut header: [u8; 64]| {
         let crc = CrcSeed::new(&secret(), 1).crc(&header[..60]);
         header[60..].copy_from_slice(&crc.to_le_bytes());
         header
     };
-    // Test a round of a newer version, and a current round with an unknown record kind.
+    // Test two write rounds: one of a newer format version, and one with an unknown record kind.
     let mut round = RoundBuilder::new(BLOCK_BYTES);
     let mut newer_round = [0; 64];
     newer_round.copy_from_slice(&round.seal(&secret(), 1, volume.next_round(), byte_offset)[..64]);
@@ -585,7 +593,7 @@ fn rejects_newer_version_without_writing() {
     record[28..].copy_from_slice(&crc.to_le_bytes());
     let mut unknown_record_round = RoundHeader {
         generation: 1,
-        number: volume.next_round(),
+        round_number: volume.next_round(),
         byte_offset,
         body_len: 32,
         entry_count: 1,
@@ -594,7 +602,7 @@ fn rejects_newer_version_without_writing() {
     .encode(CrcSeed::new(&secret(), 1))
     .to_vec();
     unknown_record_round.extend_from_slice(&record);
-    for bytes in [seal(newer_round).to_vec(), unknown_record_round] {
+    for bytes in [with_valid_crc(newer_round).to_vec(), unknown_record_round] {
         disk.open(&file_name(1)).unwrap().write_at(&bytes, byte_offset).unwrap();
         let files_before: Vec<_> = disk.list().unwrap().iter().map(|name| disk.contents(name)).collect();
         let result = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO);
@@ -607,7 +615,7 @@ fn rejects_newer_version_without_writing() {
 #[test]
 fn rejects_volume_with_missing_files() {
     let disk = formatted_disk(1);
-    drop(open(&disk));
+    drop(open_volume(&disk));
     for name in volume_files(&disk) {
         disk.lose_file(&name);
     }
@@ -620,7 +628,7 @@ fn rejects_volume_with_missing_files() {
 #[test]
 fn opens_and_reads_on_full_disk() {
     let disk = formatted_disk(1);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let mut model = VolumeModel::default();
     disk.set_capacity(disk.used_bytes());
     let result = loop {
@@ -634,11 +642,11 @@ fn opens_and_reads_on_full_disk() {
     assert!(volume.is_full());
     for _ in 0..3 {
         disk.lose_power(PowerLoss::KeepNone);
-        let (volume, recovered) = open(&disk);
+        let (volume, recovered) = open_volume(&disk);
         assert_eq!(model.first_difference(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
     }
     disk.set_capacity(u64::MAX);
-    let (mut volume, _) = open(&disk);
+    let (mut volume, _) = open_volume(&disk);
     let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![5; 3000]))];
     volume.write_round(&entries).unwrap();
     volume.fill_pool().unwrap();

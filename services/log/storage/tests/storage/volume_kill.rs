@@ -22,7 +22,7 @@ const SHARD_COUNT: u16 = 4;
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 512 * 1024, max_round_bytes: 64 * 1024, spare_files: 1, reserve_bytes: 0 };
 
-fn open(dir: &Path) -> (Volume, Recovered) {
+fn open_volume(dir: &Path) -> (Volume, Recovered) {
     let disk = Arc::new(RealDisk::open(dir).unwrap());
     Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap()
 }
@@ -39,7 +39,7 @@ fn run_child(dir: &Path) {
     let disk = RealDisk::open(dir).unwrap();
     let epoch = LogEpoch(DiskIdentity::increment_boot(&disk).unwrap().0 as u32);
     drop(disk);
-    let (volume, recovered) = open(dir);
+    let (volume, recovered) = open_volume(dir);
     let on_fatal = Box::new(|error| panic!("{error}"));
     let (handle, _thread) = VolumeWriter::spawn(volume, WriterConfig::default(), on_fatal).unwrap();
     // Each shard's last seq, and the chain hashes that this process knows.
@@ -64,8 +64,8 @@ fn run_child(dir: &Path) {
             }
             for _ in 0..rng.random_range(1..4) {
                 *seq = seq.next();
-                let prev = *chain_hashes.last().unwrap();
-                let next_frame = frame(*id, *seq, epoch, prev, payload(*id, *seq, epoch));
+                let previous_chain_hash = *chain_hashes.last().unwrap();
+                let next_frame = frame(*id, *seq, epoch, previous_chain_hash, payload(*id, *seq, epoch));
                 chain_hashes.push(next_frame.header.chain_hash);
                 entries.push(Entry::Frame(next_frame));
             }
@@ -111,20 +111,20 @@ fn kill_minus_nine() {
     let mut logs: BTreeMap<u16, ShardModel> = BTreeMap::new();
     let (mut acked_submissions, mut kills_after_ready, mut lost_unacknowledged) = (0, 0, 0);
     for kill in 0..kill_count {
-        let mut process = Command::new(std::env::current_exe().unwrap())
+        let mut child_process = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "volume_kill::kill_minus_nine", "--nocapture", "--test-threads", "1"])
             .env(CHILD_ENV, dir.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let mut lines = BufReader::new(process.stdout.take().unwrap());
-        // Every other child lives until its first acknowledgement, however slow the disk. Some of the rest die during
-        // recovery.
-        let after_ack = kill % 2 == 0;
-        let after_ready = after_ack || rng.random_bool(0.8);
+        let mut lines = BufReader::new(child_process.stdout.take().unwrap());
+        // Every second child process is killed only after its first acknowledgement, however slow the disk. Some of
+        // the others are killed during recovery.
+        let kill_after_ack = kill % 2 == 0;
+        let kill_after_ready = kill_after_ack || rng.random_bool(0.8);
         let mut output = Vec::new();
-        if after_ready {
+        if kill_after_ready {
             let mut line = String::new();
             while !line.starts_with("READY") {
                 line.clear();
@@ -132,7 +132,7 @@ fn kill_minus_nine() {
             }
             kills_after_ready += 1;
         }
-        while after_ack && !output.last().is_some_and(|line: &String| line.starts_with("ACK")) {
+        while kill_after_ack && !output.last().is_some_and(|line: &String| line.starts_with("ACK")) {
             let mut line = String::new();
             assert!(lines.read_line(&mut line).unwrap() > 0, "kill {kill}: the child ended");
             output.push(line.trim_end().to_owned());
@@ -145,12 +145,12 @@ fn kill_minus_nine() {
             output
         });
         std::thread::sleep(kill_delay);
-        process.kill().unwrap();
-        assert!(!process.wait().unwrap().success());
+        child_process.kill().unwrap();
+        assert!(!child_process.wait().unwrap().success());
         for line in reader.join().unwrap() {
             let Some((verb, arguments)) = line.split_once(' ') else { continue };
-            let numbers: Vec<u64> = arguments.split(' ').filter_map(|n| n.parse().ok()).collect();
-            let [no, first_seq, last, truncates] = numbers[..] else { continue };
+            let reported_numbers: Vec<u64> = arguments.split(' ').filter_map(|n| n.parse().ok()).collect();
+            let [no, first_seq, last, truncates] = reported_numbers[..] else { continue };
             let log = logs.entry(no as u16).or_default();
             match verb {
                 "TRY" => log.attempts.push((first_seq, last, truncates == 1, false)),
@@ -182,7 +182,7 @@ fn verify_volume(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, ki
     let epoch = DiskIdentity::increment_boot(&disk).unwrap(); // a separate boot, so that no epoch is reused
     drop(disk);
     let epoch = Boot(epoch.0 - 1).0 as u32;
-    let (volume, recovered) = open(dir);
+    let (volume, recovered) = open_volume(dir);
     let context = format!("seed {seed}, kill {kill}");
     assert!(recovered.damage.is_empty(), "{context}: {:?}", recovered.damage);
     let reader = volume.reader();
@@ -209,22 +209,23 @@ fn verify_volume(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, ki
                 (seq.0, frame_epoch.0)
             })
             .collect();
-        // The log must equal the previous state plus a prefix of the attempts that includes all acknowledged ones. A
-        // submission can span rounds, so any of its frames may be the last.
-        let mut expected = log.confirmed_epochs.clone();
-        let mut candidates = Vec::from([(expected.clone(), 0)]);
+        // The recovered log must be the previous log plus a prefix of the submissions, including all acknowledged
+        // ones. A submission can span several disk writes, so the log may end at any of its frames.
+        let mut expected_epochs = log.confirmed_epochs.clone();
+        let mut candidate_states = Vec::from([(expected_epochs.clone(), 0)]);
         let acked_submissions = log.attempts.iter().rposition(|attempt| attempt.3).map_or(0, |last| last + 1);
         for (i, (first_seq, last, truncates, _)) in log.attempts.iter().enumerate() {
             if *truncates {
-                expected.split_off(first_seq);
-                candidates.push((expected.clone(), i));
+                expected_epochs.split_off(first_seq);
+                candidate_states.push((expected_epochs.clone(), i));
             }
             for seq in *first_seq..=*last {
-                expected.insert(seq, epoch);
-                candidates.push((expected.clone(), if seq == *last { i + 1 } else { i }));
+                expected_epochs.insert(seq, epoch);
+                candidate_states.push((expected_epochs.clone(), if seq == *last { i + 1 } else { i }));
             }
         }
-        let matching_candidate = candidates.iter().rev().find(|(expected, _)| *expected == recovered_epochs);
+        let matching_candidate =
+            candidate_states.iter().rev().find(|(expected_epochs, _)| *expected_epochs == recovered_epochs);
         let (_, stored_submissions) = matching_candidate
             .unwrap_or_else(|| panic!("{context}: {id} matches no prefix of the submissions"));
         assert!(

@@ -20,15 +20,19 @@ const FILE_COUNT: u64 = 3 * FD_LIMIT;
 
 #[test]
 fn is_written_opened_and_read() {
-    // The limit applies to the whole process, so the test runs in its own.
+    // The descriptor limit applies to the whole process, so the test runs in a child process.
     if std::env::var_os(CHILD_ENV).is_none() {
         let output = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "volume_many_files::is_written_opened_and_read"])
             .env(CHILD_ENV, "1")
             .output()
             .unwrap();
-        let report = String::from_utf8_lossy(&output.stdout);
-        assert!(report.contains("ok. 1 passed"), "{report}{}", String::from_utf8_lossy(&output.stderr));
+        let child_stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            child_stdout.contains("ok. 1 passed"),
+            "{child_stdout}{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         return;
     }
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();

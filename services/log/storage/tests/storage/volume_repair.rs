@@ -20,29 +20,30 @@ use rand::{RngExt, SeedableRng};
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, spare_files: 1, reserve_bytes: 0 };
 
-/// A log of several rounds, partly applied to an index.
+/// A shard log that is stored in several disk writes and partly applied to an index.
 struct Fixture {
     disk: Arc<SimDisk>,
-    kv: Arc<MemoryKeyValue>,
+    kv_store: Arc<MemoryKeyValue>,
     shard_id: ShardId,
     log: Vec<(Frame, FrameLocation)>,
 }
 
 impl Fixture {
     fn index(&self) -> Index {
-        Index::open(self.kv.clone()).expect("an index")
+        Index::open(self.kv_store.clone()).expect("an index")
     }
 
     fn open(&self) -> Result<(Volume, Recovered, Index), VolumeError> {
         let index = self.index();
-        let applied = |id| index.applied_mark(id).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
-        let (volume, recovered) = Volume::open(self.disk.clone(), CONFIG, &applied)?;
+        let applied_seq_of =
+            |id| index.applied_mark(id).expect("a mark").map_or(Seq::ZERO, |applied_mark| applied_mark.seq);
+        let (volume, recovered) = Volume::open(self.disk.clone(), CONFIG, &applied_seq_of)?;
         Ok((volume, recovered, index))
     }
 
     fn new(seed: u64, rng: &mut Rng, frames: u64, applied_count: u64, flushed_count: u64) -> Self {
-        let (disk, kv, shard_id) = (formatted_disk(seed), Arc::new(MemoryKeyValue::new()), shard(0));
-        let mut fixture = Self { disk, kv, shard_id, log: Vec::new() };
+        let (disk, kv_store, shard_id) = (formatted_disk(seed), Arc::new(MemoryKeyValue::new()), shard(0));
+        let mut fixture = Self { disk, kv_store, shard_id, log: Vec::new() };
         let (mut volume, _, index) = fixture.open().expect("create volume");
         let mut chain_hash = ChainHash::GENESIS;
         for seq in 1..=frames {
@@ -77,7 +78,7 @@ impl Fixture {
     fn damage_frame(&self, seq: u64, rng: &mut Rng, destroy_header: bool) {
         let location = self.log[seq as usize - 1].1;
         if destroy_header {
-            // Destroy the round's header, which hides all its entries from recovery.
+            // Destroy the header of the frame's write round, so that recovery cannot identify any entry of that write.
             self.disk.zero(
                 &file_name(location.file_number),
                 location.byte_offset - location.byte_offset % BLOCK_BYTES as u64,
@@ -156,10 +157,10 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
         }
         // The damage is found while the process runs, so the index has lost nothing yet.
         let (mut volume, _, index) = fixture.open().expect("open damaged volume");
-        fixture.disk.crash_at(fixture.disk.ops() + rng.random_range(1..12));
-        let repairs: Vec<Entry> =
+        fixture.disk.crash_at(fixture.disk.op_count() + rng.random_range(1..12));
+        let repair_entries: Vec<Entry> =
             damaged_seqs.iter().map(|seq| Entry::Moved(fixture.log[*seq as usize - 1].0.clone())).collect();
-        let repair_result = volume.write_round(&repairs);
+        let repair_result = volume.write_round(&repair_entries);
         if let Ok(locations) = &repair_result {
             let relocations: Vec<_> = damaged_seqs
                 .iter()
@@ -183,15 +184,18 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
             crashed_runs += 1;
         }
         drop((volume, index));
-        fixture.kv.crash();
+        fixture.kv_store.crash();
         fixture.disk.lose_power(
             [PowerLoss::KeepRandom, PowerLoss::KeepNone, PowerLoss::KeepAll][rng.random_range(0..3)],
         );
 
         let (volume, recovered, index) = fixture.open().expect("open damaged volume");
-        let mark = index.applied_mark(fixture.shard_id).unwrap().map_or(Seq::ZERO, |mark| mark.seq);
+        let applied_mark =
+            index.applied_mark(fixture.shard_id).unwrap().map_or(Seq::ZERO, |applied_mark| applied_mark.seq);
         rolled_back += u64::from(
-            mark < Seq(applied) && repair_result.is_ok() && damaged_seqs.iter().any(|seq| *seq > mark.0),
+            applied_mark < Seq(applied)
+                && repair_result.is_ok()
+                && damaged_seqs.iter().any(|seq| *seq > applied_mark.0),
         );
         let frame_locations = fixture.frame_locations(&volume, &recovered, &index);
         fixture.check_frames_readable(seed, &volume, &frame_locations);
@@ -235,7 +239,7 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
 }
 
 #[test]
-fn rewritten_frames_replace_lost_rounds() {
+fn rewritten_frames_replace_lost_writes() {
     for seed in 1..20 {
         let mut rng = Rng::seed_from_u64(seed);
         let fixture = Fixture::new(seed, &mut rng, 10, 10, 10);
@@ -245,8 +249,8 @@ fn rewritten_frames_replace_lost_rounds() {
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert_eq!(recovered_shard.missing_seqs, [Seq(4)..=Seq(5), Seq(9)..=Seq(9)], "seed {seed}");
-        let repairs = [4, 5, 9].map(|seq| Entry::Moved(fixture.log[seq - 1].0.clone()));
-        volume.write_round(&repairs).expect("write repairs");
+        let repair_entries = [4, 5, 9].map(|seq| Entry::Moved(fixture.log[seq - 1].0.clone()));
+        volume.write_round(&repair_entries).expect("write repairs");
         let (_, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert!(
@@ -275,7 +279,7 @@ fn truncation_drops_later_rewritten_frames() {
     let (mut volume, _, _) = fixture.open().expect("open damaged volume");
     volume.write_round(&[Entry::Moved(fixture.log[4].0.clone())]).unwrap();
     volume.write_round(&[Entry::Truncation { shard: fixture.shard_id, from: Seq(4) }]).unwrap();
-    fixture.kv.crash();
+    fixture.kv_store.crash();
     let (_, recovered, _) = fixture.open().expect("open damaged volume");
     let recovered_shard = &recovered.shards[&fixture.shard_id];
     assert_eq!(recovered_shard.frames.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), [3]);
@@ -286,12 +290,12 @@ fn truncation_drops_later_rewritten_frames() {
 }
 
 #[test]
-fn doubt_covers_earlier_damage_until_cleared() {
+fn possible_loss_record_covers_earlier_damage_until_cleared() {
     for (seed, destroy_header) in [(1, false), (2, true), (3, false), (4, true)] {
         let mut rng = Rng::seed_from_u64(seed);
         let fixture = Fixture::new(seed, &mut rng, 10, 6, 6);
         fixture.damage_frame(8, &mut rng, destroy_header);
-        // Also destroy the last round, whose contents are then unknown.
+        // Also destroy the last write's header, so that recovery cannot tell what it contained.
         fixture.damage_frame(10, &mut rng, true);
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
@@ -301,9 +305,12 @@ fn doubt_covers_earlier_damage_until_cleared() {
             "{recovered_shard:?}"
         );
 
-        let doubt = |from| Entry::Doubt { shard: fixture.shard_id, from };
+        let doubt_entry = |from| Entry::Doubt { shard: fixture.shard_id, from };
         volume
-            .write_round(&[doubt(Some(Seq(8))), Entry::Truncation { shard: fixture.shard_id, from: Seq(8) }])
+            .write_round(&[
+                doubt_entry(Some(Seq(8))),
+                Entry::Truncation { shard: fixture.shard_id, from: Seq(8) },
+            ])
             .unwrap();
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
@@ -318,7 +325,7 @@ fn doubt_covers_earlier_damage_until_cleared() {
         // The replica follows a new leader, whose history differs from here on.
         let next_frame =
             frame(fixture.shard_id, Seq(8), LogEpoch(2), fixture.log[6].0.header.chain_hash, vec![9; 40]);
-        volume.write_round(&[doubt(Some(Seq(8))), Entry::Frame(next_frame.clone())]).unwrap();
+        volume.write_round(&[doubt_entry(Some(Seq(8))), Entry::Frame(next_frame.clone())]).unwrap();
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert_eq!(
@@ -326,7 +333,7 @@ fn doubt_covers_earlier_damage_until_cleared() {
             (Some(Seq(8)), Some(next_frame.header)),
             "seed {seed}"
         );
-        volume.write_round(&[doubt(None)]).unwrap();
+        volume.write_round(&[doubt_entry(None)]).unwrap();
         let (_, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert_eq!((recovered_shard.doubt_from, recovered_shard.unsure_from), (None, None), "seed {seed}");
@@ -345,8 +352,8 @@ fn log_continues_after_lost_applied_frames() {
     assert_eq!(recovered.shards[&fixture.shard_id].last_header.map(|last| last.seq), Some(Seq(5)));
     let next_frame =
         frame(fixture.shard_id, Seq(9), LogEpoch(1), fixture.log[7].0.header.chain_hash, vec![9; 40]);
-    let doubt = Entry::Doubt { shard: fixture.shard_id, from: Some(Seq(9)) };
-    volume.write_round(&[doubt, Entry::Frame(next_frame)]).expect("append after the applied mark");
+    let doubt_entry = Entry::Doubt { shard: fixture.shard_id, from: Some(Seq(9)) };
+    volume.write_round(&[doubt_entry, Entry::Frame(next_frame)]).expect("append after the applied mark");
     let (_, recovered, _) = fixture.open().expect("open damaged volume");
     let recovered_shard = &recovered.shards[&fixture.shard_id];
     assert_eq!(recovered_shard.missing_seqs, [Seq(6)..=Seq(8)]);
@@ -369,13 +376,13 @@ fn reports_hidden_frame_before_repaired_frame() {
 }
 
 #[test]
-fn doubt_cleared_after_truncation_leaves_nothing_missing() {
+fn clearing_possible_loss_after_truncation_leaves_nothing_missing() {
     let fixture = Fixture::new(0, &mut Rng::seed_from_u64(0), 5, 2, 2);
     let (mut volume, _, _) = fixture.open().unwrap();
     let shard = fixture.shard_id;
-    let doubt = Entry::Doubt { shard, from: Some(Seq(6)) };
-    volume.write_round(&[doubt.clone(), Entry::Truncation { shard, from: Seq(3) }]).unwrap();
-    volume.write_round(&[doubt, Entry::Frame(fixture.log[2].0.clone())]).unwrap();
+    let doubt_entry = Entry::Doubt { shard, from: Some(Seq(6)) };
+    volume.write_round(&[doubt_entry.clone(), Entry::Truncation { shard, from: Seq(3) }]).unwrap();
+    volume.write_round(&[doubt_entry, Entry::Frame(fixture.log[2].0.clone())]).unwrap();
     volume.write_round(&[Entry::Doubt { shard, from: None }]).unwrap();
     drop(volume);
     let (_, recovered, _) = fixture.open().unwrap();

@@ -21,8 +21,8 @@ fn build_volume(disk: &Arc<SimDisk>) -> (Volume, FramePositions) {
     let mut rng = Rng::seed_from_u64(1);
     let (mut model, mut frames) = (VolumeModel::default(), Vec::new());
     for round in 0..60 {
-        let max_len = [300, 20_000, 200_000, 1_500_000][round % 4];
-        let payload = vec![rng.random(); rng.random_range(0..max_len)];
+        let max_payload_bytes = [300, 20_000, 200_000, 1_500_000][round % 4];
+        let payload = vec![rng.random(); rng.random_range(0..max_payload_bytes)];
         let frame = model.next_frame(shard(rng.random_range(0..3)), LogEpoch(1), payload);
         let (id, seq) = (frame.header.shard_id(), frame.header.seq);
         let entries = [Entry::Frame(frame)];
@@ -50,14 +50,16 @@ fn concurrent_span_reads_match_single_reads() {
                         frames.shuffle(&mut Rng::seed_from_u64(thread * 10 + pass));
                     }
                     for &(id, seq, location) in &frames {
-                        let expected = reader.read_expecting(location, id, seq).unwrap();
+                        let expected_frame = reader.read_expecting(location, id, seq).unwrap();
                         if seq.0 % 3 == thread {
                             reader.read_ahead();
                             span_reader = reader.span_reader();
                         }
-                        assert_eq!(span_reader.read(location, id, seq).unwrap(), expected);
+                        assert_eq!(span_reader.read(location, id, seq).unwrap(), expected_frame);
                         assert!(
-                            pass > 0 || location.byte_offset / span_bytes > 14 || reader.cached_spans() > 0
+                            pass > 0
+                                || location.byte_offset / span_bytes > 14
+                                || reader.cached_span_count() > 0
                         );
                     }
                     reader.evict_idle_spans();
@@ -66,8 +68,8 @@ fn concurrent_span_reads_match_single_reads() {
         }
     });
     for &(id, seq, location) in &frames {
-        let wrong_seq = reader.span_reader().read(location, id, seq.next());
-        assert!(matches!(wrong_seq, Err(ReadError::WrongFrame { .. })), "{wrong_seq:?}");
+        let wrong_seq_result = reader.span_reader().read(location, id, seq.next());
+        assert!(matches!(wrong_seq_result, Err(ReadError::WrongFrame { .. })), "{wrong_seq_result:?}");
         let unknown_file = FrameLocation { file_number: location.file_number + 99, ..location };
         assert!(matches!(reader.span_reader().read(unknown_file, id, seq), Err(ReadError::OutOfBounds(_))));
     }
@@ -88,16 +90,16 @@ fn damage_affects_only_the_damaged_frame() {
         let read_result = reader.span_reader().read(location, id, seq);
         assert_eq!(read_result.is_err(), number == 1, "{read_result:?}");
     }
-    // A cached span keeps serving the bytes it read, and is evicted once idle.
+    // A cached span (a chunk of a volume file) keeps serving the bytes that it read, and is evicted once idle.
     let (id, seq, location) = frames[0];
     assert!(reader.span_reader().read(location, id, seq).is_ok());
     assert!(disk.flip_bits(&file_name(location.file_number), location.byte_offset + 40, 4));
     assert!(reader.read_expecting(location, id, seq).is_err());
     assert!(reader.span_reader().read(location, id, seq).is_ok(), "from memory");
     reader.evict_idle_spans();
-    assert!(reader.cached_spans() > 0, "it was used");
+    assert!(reader.cached_span_count() > 0, "it was used");
     reader.evict_idle_spans();
-    assert_eq!(reader.cached_spans(), 0);
+    assert_eq!(reader.cached_span_count(), 0);
     assert!(reader.span_reader().read(location, id, seq).is_err());
 }
 
@@ -113,7 +115,8 @@ fn does_not_cache_unsynced_spans() {
         let entries = [Entry::Frame(frame.clone())];
         let locations = volume.write_round(&entries).unwrap();
         model.apply(&entries, Some(&locations));
-        // The frame's span is incomplete. If it were cached, it would lack the later frames.
+        // The frame is in a file chunk that is still being written. If that chunk were cached, it would lack the later
+        // frames.
         assert_eq!(reader.span_reader().read(locations[0].unwrap(), shard(0), seq).unwrap(), frame);
     }
 }

@@ -61,8 +61,8 @@ fn spawn_inline_writer(handle: &WriterHandle) {
     let (notify_tx, notify_rx) = channel();
     handle.set_inline_writer(move || _ = notify_tx.send(()));
     let handle = handle.clone();
-    let write = move || while notify_rx.recv().is_ok() && handle.write_inline() {};
-    std::thread::Builder::new().name("inline".into()).spawn(write).unwrap();
+    let inline_write_loop = move || while notify_rx.recv().is_ok() && handle.write_inline() {};
+    std::thread::Builder::new().name("inline".into()).spawn(inline_write_loop).unwrap();
 }
 
 fn start_writer(disk: Arc<SimDisk>, mode: WriteMode) -> WriterFixture {
@@ -95,9 +95,9 @@ fn build_log(shard: ShardId, frame_count: u64, payload_bytes: usize) -> Vec<Fram
 }
 
 fn wait_for(description: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "{description} never happened");
+        assert!(started_at.elapsed() < TIMEOUT, "{description} never happened");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -267,12 +267,12 @@ fn writes_one_empty_round_when_idle(mode: WriteMode) {
     let fixture = start_writer(formatted_disk(1), mode);
     let frame = build_log(shard(0), 1, 10).remove(0);
     wait_for_spare_file(&fixture);
-    let disk_ops_before = fixture.disk.ops();
+    let disk_ops_before = fixture.disk.op_count();
     submit(&fixture.handle, shard(0), vec![Entry::Frame(frame)]).recv_timeout(TIMEOUT).unwrap();
     // Expect four disk operations: a write and an fsync for the frame, and again for the empty write round.
-    wait_for("the empty round", || fixture.disk.ops() == disk_ops_before + 4);
+    wait_for("the empty round", || fixture.disk.op_count() == disk_ops_before + 4);
     std::thread::sleep(Duration::from_millis(120));
-    assert_eq!(fixture.disk.ops(), disk_ops_before + 4);
+    assert_eq!(fixture.disk.op_count(), disk_ops_before + 4);
     assert_eq!(fixture.handle.synced_rounds(), 1);
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
@@ -283,7 +283,10 @@ fn out_of_order_frame_is_fatal(mode: WriteMode) {
     let log = build_log(shard(0), 3, 10);
     submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(TIMEOUT).unwrap();
     let out_of_order_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
-    assert!(fixture.fatal_errors.recv_timeout(TIMEOUT).unwrap().to_string().contains(&format!("frame 3 of shard {}: it is out of order, because the last frame written is 1", shard(0))));
+    assert!(fixture.fatal_errors.recv_timeout(TIMEOUT).unwrap().to_string().contains(&format!(
+        "frame 3 of shard {}: it is out of order, because the last frame written is 1",
+        shard(0)
+    )));
     assert_eq!(out_of_order_ack.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
     fixture.thread.join().unwrap();
 }
@@ -299,7 +302,7 @@ fn completing_thread(handle: &WriterHandle, frames: &[Frame]) -> String {
 }
 
 #[test]
-fn writes_only_small_rounds_inline() {
+fn performs_only_small_writes_inline() {
     let fixture = start_writer(formatted_disk(1), WriteMode::Inline);
     let log = build_log(shard(0), 80, 1000);
     // Wait for the writer thread to park, because a running thread would take the submission from the inline writer.

@@ -17,15 +17,15 @@ async fn preserves_key_order_across_partition_increase() {
     for step in 0..steps {
         if step == steps / 2 {
             let settings = Some(v1::StreamSettings { partitions: 5, ..Default::default() });
-            let update =
+            let update_request =
                 v1::UpdateStreamRequest { stream: Some(stream_ref("jobs")), settings, ..Default::default() };
-            node.streams().update_stream(update).await.unwrap();
+            node.streams().update_stream(update_request).await.unwrap();
         }
-        let event = |key: usize| v1::Event {
+        let keyed_event = |key: usize| v1::Event {
             key: Some(key.to_string().into()),
             ..value_event(&format!("{step:02}"))
         };
-        node.publish(publish_request("jobs", (0..key_count).map(event).collect())).await.unwrap();
+        node.publish(publish_request("jobs", (0..key_count).map(keyed_event).collect())).await.unwrap();
     }
     let (mut values_by_key, mut count) = (BTreeMap::<_, Vec<Vec<u8>>>::new(), 0);
     while count < key_count * steps {
@@ -51,7 +51,8 @@ async fn preserves_key_order_across_partition_increase() {
     assert_eq!(values_by_key.values().find(|steps| !steps.is_sorted()), None);
 }
 
-/// A mirror link serves shards with a small backlog first, so a key's newer event arrives long before its older one.
+/// A mirror link fetches shards with a small backlog first. After a partition increase moves a key, its newer event can
+/// therefore arrive long before its older one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preserves_moved_key_order_during_mirror_catch_up() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
@@ -100,7 +101,7 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
     };
     let (subscription_values, queue_values) =
         tokio::join!(Box::pin(subscription_values), Box::pin(queue_values));
-    let expected = ["older", "newer"].map(|value| value.as_bytes().to_vec());
-    assert_eq!(subscription_values, expected);
-    assert_eq!(queue_values, expected);
+    let expected_values = ["older", "newer"].map(|value| value.as_bytes().to_vec());
+    assert_eq!(subscription_values, expected_values);
+    assert_eq!(queue_values, expected_values);
 }

@@ -24,9 +24,9 @@ async fn other_region_rejects_regional_queue_worker() {
         error.reason == Reason::NotLeader && error.message.contains("belongs to region us")
     })
     .await;
-    let list_us = v1::ListGroupsRequest { region: "us".into(), ..Default::default() };
+    let list_us_request = v1::ListGroupsRequest { region: "us".into(), ..Default::default() };
     wait_until("eu has the queue's row", async || {
-        !groups(&eu).list_groups(list_us.clone()).await.unwrap().into_inner().groups.is_empty()
+        !groups(&eu).list_groups(list_us_request.clone()).await.unwrap().into_inner().groups.is_empty()
     })
     .await;
     let failover_request = v1::ReceiveRequest { failed_over: true, ..receive_request("a") };
@@ -47,8 +47,8 @@ async fn promoted_queue_fails_over() {
     let (mut us, eu, leased_job) = start_with_leased_job().await;
     let scope = v1::GroupScope::Global.into();
     let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
-    let update = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
-    groups(&us).update_group(update).await.unwrap();
+    let update_request = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
+    groups(&us).update_group(update_request).await.unwrap();
     assert!(put_queue(&us, v1::QueueSettings { max_tries: 7, ..Default::default() }).await.existed);
     eu.publish_values("jobs", 0, &["new"]).await;
     let us_queue_request = || v1::ReceiveRequest { region: "us".into(), ..receive_request("a") };
@@ -83,8 +83,8 @@ async fn former_active_region_stops_exporting_metrics() {
     let (us, eu, leased_job) = start_with_leased_job().await;
     let scope = v1::GroupScope::Global.into();
     let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
-    let update = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
-    groups(&us).update_group(update).await.unwrap();
+    let update_request = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
+    groups(&us).update_group(update_request).await.unwrap();
     settle(queues(&us), &leased_job, Outcome::Done(true)).await.unwrap();
     us.publish_values("jobs", 0, &["new"]).await;
     let lag_metric = r#"meridian_group_lag_events{stream="jobs",group="billing"}"#;

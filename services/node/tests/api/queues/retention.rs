@@ -23,14 +23,14 @@ async fn queue_counts(node: &TestNode) -> v1::QueueCounts {
 }
 
 async fn reset_to_start(node: &TestNode) {
-    let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Earliest(v1::Earliest {})) });
-    let reset = v1::ResetGroupRequest {
+    let reset_target = Some(v1::GroupStart { from: Some(v1::group_start::From::Earliest(v1::Earliest {})) });
+    let reset_request = v1::ResetGroupRequest {
         stream: Some(stream_ref("jobs")),
         group: "billing".into(),
-        to,
+        to: reset_target,
         dry_run: false,
     };
-    groups(node).reset_group(reset).await.unwrap();
+    groups(node).reset_group(reset_request).await.unwrap();
 }
 
 async fn reject_next(node: &TestNode, dead_letters: u64) {
@@ -127,8 +127,8 @@ async fn aborted_transaction_is_not_counted_as_lost() {
     put_queue(&node, v1::QueueSettings::default()).await;
     let mut client = KafkaClient::connect(&node).await;
     let id = TransactionalId(StrBytes::from_static_str("writer"));
-    let init = InitProducerIdRequest::default().with_transactional_id(Some(id.clone()));
-    let producer = client.call(4, init.with_transaction_timeout_ms(600_000)).await;
+    let init_producer_request = InitProducerIdRequest::default().with_transactional_id(Some(id.clone()));
+    let producer = client.call(4, init_producer_request.with_transaction_timeout_ms(600_000)).await;
     let (producer, epoch) = (producer.producer_id, producer.producer_epoch);
     let partitions = AddPartitionsToTxnTopic::default().with_name(topic("jobs")).with_partitions(vec![0]);
     let add_partitions_request = AddPartitionsToTxnRequest::default()

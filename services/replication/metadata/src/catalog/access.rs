@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use meridian_access::{
     AccessDenied, ApiKey, Grant, Grants, HomeTenant, KeyAuthError, KeyId, Permission, PrincipalKind,
-    PrincipalName, Proof, Resource, Signature, StoredKey,
+    PrincipalName, Resource, ScramProof, Signature, StoredKey,
 };
 use meridian_types::{TenantName, Timestamp};
 use rpds::RedBlackTreeMapSync;
@@ -26,7 +26,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// Rebuilds the state from the rows of a snapshot.
+    /// Rebuilds the access control state from the records in a catalog snapshot.
     pub(super) fn from_rows(
         accounts: impl IntoIterator<Item = ServiceAccountRow>,
         keys: impl IntoIterator<Item = StoredKey>,
@@ -56,9 +56,9 @@ impl Access {
 
     /// Returns the key that a SCRAM proof was made with, even if it has expired, and the server signature. `None` if no
     /// key of the principal matches.
-    pub fn verify_scram_proof(&self, proof: &Proof) -> Option<(&Arc<StoredKey>, Signature)> {
-        let mut candidates = self.keys().filter(|key| key.principal == proof.principal);
-        candidates.find_map(|key| Some((key, key.scram.as_ref()?.verify_proof(proof)?)))
+    pub fn verify_scram_proof(&self, proof: &ScramProof) -> Option<(&Arc<StoredKey>, Signature)> {
+        let mut principal_keys = self.keys().filter(|key| key.principal == proof.principal);
+        principal_keys.find_map(|key| Some((key, key.scram.as_ref()?.verify_proof(proof)?)))
     }
 
     /// Checks that `principal` has `permission` on `resource`.
@@ -92,8 +92,8 @@ impl Access {
         &self,
         name: Option<&PrincipalName>,
     ) -> impl Iterator<Item = &Arc<ServiceAccountRow>> {
-        let bounds = (name.cloned().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.accounts.range::<PrincipalName, _>(bounds).map(|(_, row)| row)
+        let range_bounds = (name.cloned().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.accounts.range::<PrincipalName, _>(range_bounds).map(|(_, row)| row)
     }
 
     pub fn home_tenant(&self, principal: &PrincipalName) -> Option<&HomeTenant> {
@@ -105,11 +105,11 @@ impl Access {
         &self,
         name: Option<&PrincipalName>,
     ) -> impl Iterator<Item = (&PrincipalName, &HomeTenant)> {
-        let bounds = (name.cloned().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.home_tenants.range::<PrincipalName, _>(bounds)
+        let range_bounds = (name.cloned().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.home_tenants.range::<PrincipalName, _>(range_bounds)
     }
 
-    /// Returns the tenant that the principal's requests default to, if adding `grant` would change that default.
+    /// Returns the principal's current default tenant if adding `grant` would change that default, or `None` otherwise.
     pub fn tenant_displaced_by(&self, grant: &Grant) -> Option<TenantName> {
         let [current_tenant] = <[TenantName; 1]>::try_from(self.grants.tenants_of(&grant.principal)?).ok()?;
         // A principal with a grant on the whole cluster uses the default tenant.
@@ -129,8 +129,8 @@ impl Access {
 
     /// Iterates over API keys in id order, starting after `id` if it is given.
     pub fn keys_after(&self, id: Option<KeyId>) -> impl Iterator<Item = &Arc<StoredKey>> {
-        let bounds = (id.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.keys.range::<KeyId, _>(bounds).map(|(_, key)| key)
+        let range_bounds = (id.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.keys.range::<KeyId, _>(range_bounds).map(|(_, key)| key)
     }
 
     /// Whether any principal that can manage access has an API key that is valid at `now`.
@@ -171,13 +171,13 @@ impl Access {
                 ),
             ));
         }
-        let existing = self.account(&row.name);
-        if existing
-            .is_some_and(|existing| row.description.is_empty() || existing.description == row.description)
-        {
+        let existing_account = self.account(&row.name);
+        if existing_account.is_some_and(|existing_account| {
+            row.description.is_empty() || existing_account.description == row.description
+        }) {
             return Ok(false);
         }
-        let created_at = existing.map_or(now, |existing| existing.created_at);
+        let created_at = existing_account.map_or(now, |existing_account| existing_account.created_at);
         self.accounts.insert_mut(row.name.clone(), Arc::new(ServiceAccountRow { created_at, ..row }));
         Ok(true)
     }
@@ -216,9 +216,9 @@ impl Access {
 
     pub(super) fn delete_grant(&mut self, grant: &Grant) -> bool {
         let deleted = self.grants.remove(grant);
-        let is_orphaned =
+        let is_home_without_grants =
             |home: &HomeTenant| home.automatic && !self.grants.has_any_in(&grant.principal, &home.tenant);
-        if deleted && self.home_tenant(&grant.principal).is_some_and(is_orphaned) {
+        if deleted && self.home_tenant(&grant.principal).is_some_and(is_home_without_grants) {
             self.home_tenants.remove_mut(&grant.principal);
         }
         deleted

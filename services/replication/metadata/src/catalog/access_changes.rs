@@ -131,16 +131,16 @@ impl Catalog {
         if id == TenantId::SYSTEM {
             return Err(system_tenant_error());
         }
-        let reject =
+        let tenant_in_use_error =
             |reason: &str| Err(CatalogError::new(Code::TenantInUse, format!("tenant {name} {reason}")));
         if id == TenantId::DEFAULT {
-            return reject("is built in and cannot be deleted");
+            return tenant_in_use_error("is built in and cannot be deleted");
         }
         if self.streams_of(id, None).next().is_some() {
-            return reject("has streams; delete them first");
+            return tenant_in_use_error("has streams; delete them first");
         }
         if self.deletions().any(|deletion| deletion.stream.tenant == id) {
-            return reject(
+            return tenant_in_use_error(
                 "has a deleted stream that is still retained; check `meridian stream list --deleted`, \
                  then try again. A deleted stream is retained until all nodes have applied the deletion. \
                  It is also retained if it received events after the deletion",

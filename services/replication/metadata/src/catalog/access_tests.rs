@@ -1,6 +1,8 @@
 //! Tests of access control changes in the catalog.
 
-use meridian_access::{ApiKey, Grant, HomeTenant, KeyId, PrincipalName, Proof, Salt, ScramHash, StoredKey};
+use meridian_access::{
+    ApiKey, Grant, HomeTenant, KeyId, PrincipalName, Salt, ScramHash, ScramProof, StoredKey,
+};
 
 use super::*;
 use crate::catalog::FeatureLevel;
@@ -76,13 +78,13 @@ fn changes_are_idempotent_and_survive_snapshot() {
     }
     assert_eq!(catalog.access().key(KeyId(2)).unwrap().last_used, Some(Timestamp(9)));
     // Creating the account again without a description keeps the existing one.
-    let without_description = ServiceAccountRow {
+    let account_without_description = ServiceAccountRow {
         name: principal_name("service:billing"),
         description: String::new(),
         created_at: Timestamp(0),
     };
     assert_eq!(
-        apply_access(&mut catalog, 9, AccessChange::CreateServiceAccount(without_description)),
+        apply_access(&mut catalog, 9, AccessChange::CreateServiceAccount(account_without_description)),
         Ok(false)
     );
     assert_eq!(
@@ -125,13 +127,13 @@ fn rejects_removing_last_owner_with_valid_key() {
         "an owner without a key can do nothing"
     );
     apply_access(&mut catalog, 9, AccessChange::CreateApiKey(stored_key(2, "user:bob", Some(50)))).unwrap();
-    let revoke = || AccessChange::RevokeApiKey(KeyId(1));
+    let revoke_key_change = || AccessChange::RevokeApiKey(KeyId(1));
     assert_eq!(
-        apply_access(&mut catalog, 50, revoke()),
+        apply_access(&mut catalog, 50, revoke_key_change()),
         Err(CatalogErrorCode::LastOwner),
         "that key has expired"
     );
-    assert_eq!(apply_access(&mut catalog, 49, revoke()), Ok(true));
+    assert_eq!(apply_access(&mut catalog, 49, revoke_key_change()), Ok(true));
     // No owner has a valid key any more, so the last-owner check does not apply.
     assert_eq!(apply_access(&mut catalog, 50, AccessChange::DeleteGrant(owner_grant())), Ok(true));
 }
@@ -162,8 +164,9 @@ fn rejects_invalid_or_dangling_references() {
     assert_eq!(apply_access(&mut catalog, 9, grant_on_missing_stream), Ok(true));
 
     apply_access(&mut catalog, 9, AccessChange::CreateTenant(tenant("shop"))).unwrap();
-    let shop = catalog.tenant_by_name(&tenant("shop")).unwrap().id;
-    let request = CreateStream { tenant: shop, name: StreamName::new("x").unwrap(), settings: settings(1) };
+    let shop_tenant_id = catalog.tenant_by_name(&tenant("shop")).unwrap().id;
+    let request =
+        CreateStream { tenant: shop_tenant_id, name: StreamName::new("x").unwrap(), settings: settings(1) };
     catalog.apply(command_at(9, Change::CreateStream(request))).unwrap();
     assert_eq!(
         apply_access(&mut catalog, 9, AccessChange::DeleteTenant(tenant("shop"))),
@@ -187,9 +190,9 @@ fn rejects_invalid_or_dangling_references() {
 #[test]
 fn verifies_only_keys_created_with_scram() {
     let (mut catalog, billing_account) = (catalog_with_owner(), principal_name("service:billing"));
-    let secret = |id: u64| ApiKey::new(KeyId(id), [id as u8; 32]);
+    let api_key_for = |id: u64| ApiKey::new(KeyId(id), [id as u8; 32]);
     let create_scram_key = |id| {
-        let scram = Some(Box::new(secret(id).verifiers(&billing_account)));
+        let scram = Some(Box::new(api_key_for(id).verifiers(&billing_account)));
         AccessChange::CreateApiKey(StoredKey { scram, ..stored_key(id, "service:billing", None) })
     };
     catalog.feature_level = FeatureLevel::Scram.number() - 1;
@@ -205,23 +208,23 @@ fn verifies_only_keys_created_with_scram() {
     {
         assert_eq!(apply_access(&mut catalog, 9, change), Ok(true));
     }
-    let restored = Catalog::restore(&catalog.snapshot()).unwrap();
-    let verified_key = |name: &str, id, hash| {
-        let proof = Proof::new(
+    let restored_catalog = Catalog::restore(&catalog.snapshot()).unwrap();
+    let verify_scram_login = |name: &str, id, hash| {
+        let proof = ScramProof::new(
             principal_name(name),
             hash,
             "message".into(),
-            &secret(id).reveal(),
+            &api_key_for(id).reveal(),
             Salt::for_principal(&billing_account),
         );
-        restored.access().verify_scram_proof(&proof).map(|(key, _)| key.id.0)
+        restored_catalog.access().verify_scram_proof(&proof).map(|(key, _)| key.id.0)
     };
     for hash in [ScramHash::Sha256, ScramHash::Sha512] {
         assert_eq!(
-            [2, 3, 4, 5].map(|id| verified_key("service:billing", id, hash)),
+            [2, 3, 4, 5].map(|id| verify_scram_login("service:billing", id, hash)),
             [None, Some(3), Some(4), None]
         );
-        assert_eq!(verified_key("user:ada", 3, hash), None, "it is not hers");
+        assert_eq!(verify_scram_login("user:ada", 3, hash), None, "it is not hers");
     }
 }
 
@@ -230,7 +233,7 @@ fn clears_home_tenant_with_its_tenant_grant_or_account() {
     use AccessChange::{CreateGrant, CreateTenant, DeleteGrant, DeleteServiceAccount, DeleteTenant};
     let lender = "service:lender";
     let loans_grant = || grant(lender, "publisher", "bank/loans");
-    let set_home = |tenant: &str, automatic| {
+    let set_home_tenant = |tenant: &str, automatic| {
         AccessChange::SetHomeTenant(
             principal_name(lender),
             Some(HomeTenant { tenant: tenant.parse().unwrap(), automatic }),
@@ -242,16 +245,16 @@ fn clears_home_tenant_with_its_tenant_grant_or_account() {
         (CreateTenant("shop".parse().unwrap()), None),
         (create_account(lender), None),
         (CreateGrant(loans_grant()), None),
-        (set_home("bank", true), Some("bank")),
-        (set_home("shop", true), Some("bank")),
+        (set_home_tenant("bank", true), Some("bank")),
+        (set_home_tenant("shop", true), Some("bank")),
         (DeleteGrant(loans_grant()), None),
         (CreateGrant(loans_grant()), None),
-        (set_home("bank", false), Some("bank")),
+        (set_home_tenant("bank", false), Some("bank")),
         (DeleteGrant(loans_grant()), Some("bank")),
         (DeleteTenant("bank".parse().unwrap()), None),
-        (set_home("shop", false), Some("shop")),
+        (set_home_tenant("shop", false), Some("shop")),
         (AccessChange::SetHomeTenant(principal_name(lender), None), None),
-        (set_home("shop", false), Some("shop")),
+        (set_home_tenant("shop", false), Some("shop")),
         (DeleteServiceAccount(principal_name(lender)), None),
     ] {
         apply_access(&mut catalog, 6, step.clone()).unwrap();
@@ -263,10 +266,13 @@ fn clears_home_tenant_with_its_tenant_grant_or_account() {
         );
     }
     assert_eq!(
-        apply_access(&mut catalog, 7, set_home("shop", false)),
+        apply_access(&mut catalog, 7, set_home_tenant("shop", false)),
         Err(CatalogErrorCode::AccountNotFound)
     );
-    assert_eq!(apply_access(&mut catalog, 7, set_home("bank", false)), Err(CatalogErrorCode::TenantNotFound));
+    assert_eq!(
+        apply_access(&mut catalog, 7, set_home_tenant("bank", false)),
+        Err(CatalogErrorCode::TenantNotFound)
+    );
 }
 
 #[test]

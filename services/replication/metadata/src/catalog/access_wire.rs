@@ -3,7 +3,9 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use meridian_access::{Grant, HomeTenant, KeyHash, KeyId, PrincipalName, StoredKey, Verifier, Verifiers};
+use meridian_access::{
+    Grant, HomeTenant, KeyHash, KeyId, PrincipalName, ScramVerifier, StoredKey, Verifiers,
+};
 use meridian_types::Timestamp;
 use meridian_wire::v1;
 use meridian_wire::v1::catalog_change_access::Change as WireChange;
@@ -48,8 +50,12 @@ impl TryFrom<v1::CatalogChangeAccess> for AccessChange {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogChangeAccess) -> Result<Self, CatalogError> {
-        let empty_error =
-            || CatalogError::new(CatalogErrorCode::Malformed, "invalid access control request: it does not specify an operation");
+        let empty_error = || {
+            CatalogError::new(
+                CatalogErrorCode::Malformed,
+                "invalid access control request: it does not specify an operation",
+            )
+        };
         Ok(match wire.change.ok_or_else(empty_error)? {
             WireChange::CreateTenant(name) => Self::CreateTenant(parse_field(&name)?),
             WireChange::DeleteTenant(name) => Self::DeleteTenant(parse_field(&name)?),
@@ -94,7 +100,7 @@ impl TryFrom<v1::CatalogServiceAccount> for ServiceAccountRow {
 }
 
 fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
-    let verifier = |verifier: &Verifier| v1::CatalogScramVerifier {
+    let verifier = |verifier: &ScramVerifier| v1::CatalogScramVerifier {
         stored_key: verifier.stored_key.clone().into(),
         server_key: verifier.server_key.clone().into(),
     };
@@ -111,18 +117,18 @@ fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
 }
 
 fn key_from_wire(wire: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
-    let hash = wire.blake3.as_ref().try_into();
-    let hash = hash
+    let key_hash = wire.blake3.as_ref().try_into();
+    let key_hash = key_hash
         .map_err(|_| CatalogError::new(CatalogErrorCode::Malformed, "an API key hash must have 32 bytes"))?;
     let verifier = |wire: &Option<v1::CatalogScramVerifier>| {
         let wire = wire.as_ref()?;
-        Some(Verifier { stored_key: wire.stored_key.to_vec(), server_key: wire.server_key.to_vec() })
+        Some(ScramVerifier { stored_key: wire.stored_key.to_vec(), server_key: wire.server_key.to_vec() })
     };
     let scram = verifier(&wire.scram_sha256).zip(verifier(&wire.scram_sha512));
     Ok(StoredKey {
         id: KeyId(wire.id),
         principal: parse_field(&wire.principal)?,
-        hash: KeyHash(hash),
+        hash: KeyHash(key_hash),
         scram: scram.map(|(sha256, sha512)| Box::new(Verifiers { sha256, sha512 })),
         created_at: Timestamp(wire.created_at_ms),
         expires_at: optional_timestamp(wire.expires_at_ms),
@@ -176,6 +182,6 @@ pub(super) fn read_snapshot(state: &mut v1::CatalogState) -> Result<Access, Cata
     let accounts: Vec<_> = accounts.collect::<Result<_, _>>()?;
     let keys: Vec<_> = state.api_keys.iter().map(key_from_wire).collect::<Result<_, _>>()?;
     let grants: Vec<_> = state.grants.iter().map(grant_from_wire).collect::<Result<_, _>>()?;
-    let homes: Vec<_> = state.home_tenants.iter().map(home_from_wire).collect::<Result<_, _>>()?;
-    Ok(Access::from_rows(accounts, keys, grants, homes))
+    let home_tenants: Vec<_> = state.home_tenants.iter().map(home_from_wire).collect::<Result<_, _>>()?;
+    Ok(Access::from_rows(accounts, keys, grants, home_tenants))
 }

@@ -29,8 +29,8 @@ use crate::catalog::FeatureLevel;
 const STREAM_ID_RANGES: u64 = 1_000_000;
 const STREAM_ID_RANGE_SIZE: u64 = 1_000;
 
-/// Number of earlier partition counts recorded per stream. This is enough because a retried publish arrives long before
-/// 16 more partition increases.
+/// Maximum number of earlier partition counts recorded per stream, for deduplicating retried publishes. A retry arrives
+/// long before 16 more partition increases.
 const MAX_PARTITION_HISTORY: usize = 16;
 
 /// The feature level that `change` needs. A command added by a later build takes the next level.
@@ -196,8 +196,8 @@ impl Catalog {
             return Err(reject(Code::TenantNotFound, format!("tenant {tenant} does not exist")));
         }
         if let Some(stream) = self.stream_by_name(tenant, &name) {
-            // Ignore deletion protection that was enabled later, so that an application can keep creating its stream
-            // at every start.
+            // Ignore deletion protection that was enabled after the stream was created, so that an application can
+            // repeat its create request at every startup.
             let deletion_protection = settings.deletion_protection || stream.settings.deletion_protection;
             let settings = StreamSettings { deletion_protection, ..settings };
             if stream.settings != settings {
@@ -370,10 +370,10 @@ fn check_regions(regions: &[RegionRow]) -> Result<(), CatalogError> {
     if regions.is_empty() {
         return Err(malformed("the bootstrap configuration must list at least one region"));
     }
-    let mut ids = BTreeSet::new();
-    let mut names = BTreeSet::new();
+    let mut seen_ids = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     for region in regions {
-        if !ids.insert(region.id) || !names.insert(&region.name) {
+        if !seen_ids.insert(region.id) || !seen_names.insert(&region.name) {
             return Err(malformed(format!("region {} ({}) is listed twice", region.name, region.id)));
         }
         if region.incarnation != Incarnation(1) {
@@ -394,11 +394,14 @@ fn check_founders(genesis: &Genesis, regions: &BTreeSet<RegionId>) -> Result<(),
         return Err(malformed("the bootstrap configuration must list at least one node"));
     }
     let mut ids = BTreeSet::new();
-    let mut disks = BTreeSet::new();
+    let mut seen_disks = BTreeSet::new();
     for node in &genesis.nodes {
         check_node(node)?;
-        if !ids.insert(node.id) || !disks.insert(node.disk) {
-            return Err(malformed(format!("the bootstrap configuration is invalid: node {} has the same node id or disk as another node", node.id)));
+        if !ids.insert(node.id) || !seen_disks.insert(node.disk) {
+            return Err(malformed(format!(
+                "the bootstrap configuration is invalid: node {} has the same node id or disk as another node",
+                node.id
+            )));
         }
         if !regions.contains(&node.region) {
             return Err(reject(

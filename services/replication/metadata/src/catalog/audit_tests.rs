@@ -33,16 +33,16 @@ fn audit_stream_is_created_once_and_immutable() {
         (stream.tenant, stream.name.as_str(), stream.settings.partitions),
         (TenantId::SYSTEM, "audit", 1)
     );
-    let second_open = apply_audit_change(&mut catalog, AuditChange::CreateStream).unwrap();
-    assert_eq!(second_open, Outcome::StreamCreated { stream: stream.clone(), created: false });
+    let second_create_outcome = apply_audit_change(&mut catalog, AuditChange::CreateStream).unwrap();
+    assert_eq!(second_create_outcome, Outcome::StreamCreated { stream: stream.clone(), created: false });
 
     let name = |name: &str| StreamName::new(name).unwrap();
     let create_request = |name| CreateStream { tenant: TenantId::SYSTEM, name, settings: settings(1) };
-    let update = UpdateStream { id: stream.id, settings: settings(2), expected_version: None };
+    let update_request = UpdateStream { id: stream.id, settings: settings(2), expected_version: None };
     for change in [
         Change::CreateStream(create_request(name("audit"))),
         Change::CreateStream(create_request(name("other"))),
-        Change::UpdateStream(update),
+        Change::UpdateStream(update_request),
         Change::DeleteStream(stream.id),
         Change::ChangeAccess(AccessChange::DeleteTenant(TenantName::system())),
         Change::ChangeAccess(AccessChange::CreateTenant(TenantName::system())),
@@ -64,25 +64,25 @@ fn audit_stream_is_created_once_and_immutable() {
 #[test]
 fn buffers_events_in_order_until_published() {
     let mut catalog = bootstrapped_catalog();
-    let event = |number: usize| Bytes::from(format!("{{\"id\":\"{number}\"}}"));
+    let encode_event = |number: usize| Bytes::from(format!("{{\"id\":\"{number}\"}}"));
     for number in 0..3 {
         assert_eq!(
-            apply_audit_change(&mut catalog, AuditChange::Buffer(event(number))),
+            apply_audit_change(&mut catalog, AuditChange::Buffer(encode_event(number))),
             Ok(Outcome::AuditUpdated)
         );
     }
-    assert_eq!(pending_events(&catalog), [0, 1, 2].map(event));
+    assert_eq!(pending_events(&catalog), [0, 1, 2].map(encode_event));
     assert_eq!(Catalog::restore(&catalog.snapshot()).as_ref(), Ok(&catalog));
     let first_two_numbers: Vec<u64> =
         catalog.pending_audit_events().map(|(number, _)| number).take(2).collect();
     for _ in 0..2 {
-        let published = AuditChange::Published(first_two_numbers.clone());
+        let published_change = AuditChange::Published(first_two_numbers.clone());
         assert_eq!(
-            apply_audit_change(&mut catalog, published),
+            apply_audit_change(&mut catalog, published_change),
             Ok(Outcome::AuditUpdated),
             "the same again is no error"
         );
-        assert_eq!(pending_events(&catalog), [event(2)]);
+        assert_eq!(pending_events(&catalog), [encode_event(2)]);
     }
 }
 
@@ -104,15 +104,15 @@ fn limits_size_and_number_of_pending_events() {
 fn rejects_audit_changes_below_feature_level() {
     let mut catalog = bootstrapped_catalog();
     catalog.feature_level = FeatureLevel::Audit.number() - 1;
-    let grant = |role| meridian_access::Grant {
+    let grant_with_role = |role| meridian_access::Grant {
         principal: "user:ada".parse().unwrap(),
         role,
         resource: "cluster".parse().unwrap(),
     };
     for change in [
         Change::Audit(AuditChange::CreateStream),
-        Change::ChangeAccess(AccessChange::CreateGrant(grant(Role::Auditor))),
-        Change::ChangeAccess(AccessChange::DeleteGrant(grant(Role::Auditor))),
+        Change::ChangeAccess(AccessChange::CreateGrant(grant_with_role(Role::Auditor))),
+        Change::ChangeAccess(AccessChange::DeleteGrant(grant_with_role(Role::Auditor))),
     ] {
         assert_eq!(
             error_code(apply_encoded(&mut catalog, change.clone())),
@@ -120,6 +120,9 @@ fn rejects_audit_changes_below_feature_level() {
             "{change:?}"
         );
     }
-    apply_encoded(&mut catalog, Change::ChangeAccess(AccessChange::CreateGrant(grant(Role::Viewer))))
-        .unwrap();
+    apply_encoded(
+        &mut catalog,
+        Change::ChangeAccess(AccessChange::CreateGrant(grant_with_role(Role::Viewer))),
+    )
+    .unwrap();
 }

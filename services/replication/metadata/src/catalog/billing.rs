@@ -23,8 +23,8 @@ pub struct Billing {
     /// The name of each tenant's organisation.
     pub(super) tenant_organisations: RedBlackTreeMapSync<TenantId, String>,
     pub(super) rate_cards: RedBlackTreeMapSync<String, RateCardRow>,
-    /// The last version of each deleted rate card. Invoices refer to a card by name and version, so a new card of that
-    /// name continues from there.
+    /// The last version of each deleted rate card. Invoices refer to a card by name and version, so a new card with the
+    /// same name continues the numbering.
     pub(super) deleted_card_versions: RedBlackTreeMapSync<String, u64>,
     pub(super) tenant_quotas: RedBlackTreeMapSync<TenantId, Arc<v1::Quota>>,
     pub(super) principal_quotas: RedBlackTreeMapSync<PrincipalName, Arc<v1::Quota>>,
@@ -79,7 +79,7 @@ pub struct RateCardRow {
     pub last_invoiced_month: String,
 }
 
-/// Iterates over the rows whose names sort at or after `name`.
+/// Iterates over the map's values whose keys sort at or after `name`.
 fn rows_from<'a, T>(
     rows: &'a RedBlackTreeMapSync<String, T>,
     name: &str,
@@ -103,7 +103,7 @@ impl Billing {
         })
     }
 
-    /// Number of the newest billing fact, or 0 if there is none.
+    /// Sequence number of the newest billing fact (a record of a billing change), or 0 if there is none.
     pub fn last_fact_number(&self) -> u64 {
         self.outbox.last_fact_number()
     }
@@ -114,8 +114,8 @@ impl Billing {
         self.outbox.pending_facts()
     }
 
-    /// A counter that increases with each change to an organisation or rate card, and with each invoice and credit
-    /// note. Proposals carry it, so that the catalog can reject those based on stale terms.
+    /// Returns a counter that increases with each change to an organisation or rate card, and with each invoice and
+    /// credit note. Billing commands carry it, so that the catalog can reject a command computed from outdated data.
     pub fn terms_version(&self) -> u64 {
         self.terms_version
     }
@@ -201,7 +201,7 @@ fn clone_row<T: Clone>(row: &Arc<T>) -> T {
 /// Converts the billing state for a snapshot. Returns `None` if billing was never used, so that the snapshot has the
 /// same bytes as older builds write.
 pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> {
-    let start = billing.metering_start.as_deref();
+    let metering_start = billing.metering_start.as_deref();
     let origin = |(region, incarnation): (&RegionId, &Incarnation)| v1::Origin {
         region: region.0.into(),
         incarnation: incarnation.0.into(),
@@ -218,8 +218,13 @@ pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> 
     };
     (*billing != Billing::default()).then(|| v1::CatalogBillingState {
         metering: billing.metering().copied(),
-        first_metered_stream_id: start.map_or(0, |start| start.first_metered_stream.0),
-        origins_at_start: start.iter().flat_map(|start| &start.incarnations).map(origin).collect(),
+        first_metered_stream_id: metering_start
+            .map_or(0, |metering_start| metering_start.first_metered_stream.0),
+        origins_at_start: metering_start
+            .iter()
+            .flat_map(|metering_start| &metering_start.incarnations)
+            .map(origin)
+            .collect(),
         last_fact: billing.last_fact_number(),
         waiting: billing.pending_facts().map(clone_row).collect(),
         organisations: billing.organisations().map(organisation).collect(),
@@ -266,13 +271,16 @@ pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Bi
     for v1::CatalogOrganisation { organisation, sealed_through: last_invoiced_month, currency, budgets } in
         state.organisations
     {
-        let organisation =
-            Arc::new(organisation.ok_or_else(|| malformed("the catalog's billing data is corrupt: an organisation record is empty"))?);
+        let organisation = Arc::new(organisation.ok_or_else(|| {
+            malformed("the catalog's billing data is corrupt: an organisation record is empty")
+        })?);
         let budgets = budgets.into_iter().map(|budget| (budget.name.clone(), Arc::new(budget))).collect();
         billing.insert_organisation(OrganisationRow { organisation, last_invoiced_month, currency, budgets });
     }
     for v1::CatalogRateCard { card, sealed_through: last_invoiced_month } in state.rate_cards {
-        let card = Arc::new(card.ok_or_else(|| malformed("the catalog's billing data is corrupt: a rate card record is empty"))?);
+        let card = Arc::new(card.ok_or_else(|| {
+            malformed("the catalog's billing data is corrupt: a rate card record is empty")
+        })?);
         billing.rate_cards.insert_mut(card.name.clone(), RateCardRow { card, last_invoiced_month });
     }
     for quota in state.principal_quotas {

@@ -35,8 +35,8 @@ const MAX_AMOUNT_TEXT_BYTES: usize = 40;
 
 /// Formats the number of the `count`th invoice or credit note, such as `INV-000001`.
 pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
-    let prefix = if kind == v1::invoice::Kind::CreditNote { "CN" } else { "INV" };
-    format!("{prefix}-{count:06}")
+    let number_prefix = if kind == v1::invoice::Kind::CreditNote { "CN" } else { "INV" };
+    format!("{number_prefix}-{count:06}")
 }
 
 /// The feature level that a billing command requires.
@@ -50,8 +50,13 @@ pub(super) fn required_billing_level(command: &v1::CatalogBilling) -> FeatureLev
 /// Applies a billing command. Repeating a change, or deleting an object that does not exist, is not an error.
 pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling, now: Timestamp) -> Reply {
     let v1::CatalogBilling { expected_version, change } = command;
-    let terms_version =
-        || expected_version.ok_or_else(|| malformed("internal error: a billing change does not specify the catalog's expected billing version"));
+    let require_terms_version = || {
+        expected_version.ok_or_else(|| {
+            malformed(
+                "internal error: a billing change does not specify the catalog's expected billing version",
+            )
+        })
+    };
     let mut first_invoice_number = 0;
     let changed = match change.ok_or_else(|| malformed("the billing change is empty"))? {
         BillingChange::StartMetering(window_ms) => start_metering(catalog, window_ms, now)?,
@@ -65,15 +70,15 @@ pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling,
         BillingChange::DeleteBudget(budget) => {
             catalog.billing.delete_budget(&budget.organisation, &budget.name)
         }
-        BillingChange::PutRateCard(card) => catalog.billing.put_card(card, terms_version()?, now)?,
+        BillingChange::PutRateCard(card) => catalog.billing.put_card(card, require_terms_version()?, now)?,
         BillingChange::DeleteRateCard(name) => catalog.billing.delete_card(&name)?,
         BillingChange::Seal(invoice_batch) => {
             first_invoice_number = catalog.billing.invoice_count + 1;
-            catalog.billing.seal_invoices(invoice_batch.invoices, terms_version()?, now)?
+            catalog.billing.seal_invoices(invoice_batch.invoices, require_terms_version()?, now)?
         }
         BillingChange::Credit(note) => {
             first_invoice_number = catalog.billing.credit_note_count + 1;
-            catalog.billing.issue_credit_note(note, terms_version()?, now)?
+            catalog.billing.issue_credit_note(note, require_terms_version()?, now)?
         }
         BillingChange::Published(last_published_fact) => {
             catalog.billing.outbox.remove_through(last_published_fact)
@@ -120,8 +125,8 @@ impl Billing {
                 format!("the limit of {MAX_RATE_CARDS} rate cards is reached; delete an unused one");
             return if self.rate_cards.size() < MAX_RATE_CARDS { Ok(()) } else { Err(malformed(message)) };
         };
-        // The currency is fixed once billed, because late usage goes on the next invoice and an invoice has a single
-        // currency.
+        // A rate card's currency cannot change once it has been billed. Late usage goes on the next invoice, and an
+        // invoice has a single currency.
         let is_billed = !existing.last_invoiced_month.is_empty()
             || self
                 .organisations()
@@ -186,9 +191,10 @@ impl Billing {
                 "a budget amount must be a decimal number greater than 0, such as 1500.00",
             ));
         }
-        let is_in_range = thresholds.iter().all(|threshold| (1..=MAX_THRESHOLD_PERCENT).contains(threshold));
+        let thresholds_in_range =
+            thresholds.iter().all(|threshold| (1..=MAX_THRESHOLD_PERCENT).contains(threshold));
         if thresholds.len() > MAX_BUDGET_THRESHOLDS
-            || !is_in_range
+            || !thresholds_in_range
             || !thresholds.is_sorted_by(|left, next| left < next)
         {
             return Err(malformed(format!(

@@ -95,14 +95,15 @@ fn seal_invoices(catalog: &mut Catalog, invoices: &[(&str, &str)]) -> Result<boo
     )
 }
 
-/// Returns a short description of each pending billing fact and marks them all as published.
+/// Returns a short description of each billing change that is queued for the usage stream, and marks them all as
+/// published.
 fn drain_facts(catalog: &mut Catalog) -> Vec<String> {
-    let suffix = |deleted: bool| if deleted { " deleted" } else { "" };
+    let deletion_suffix = |deleted: bool| if deleted { " deleted" } else { "" };
     let facts = catalog.billing().pending_facts().map(|fact| match fact.fact.as_ref().unwrap() {
         Fact::Metering(metering) => format!("metering {}", metering.window_ms),
         Fact::Region(region) => format!("region {}", region.name),
-        Fact::Tenant(tenant) => format!("tenant {}{}", tenant.name, suffix(tenant.deleted)),
-        Fact::Stream(stream) => format!("stream {}{}", stream.name, suffix(stream.deleted)),
+        Fact::Tenant(tenant) => format!("tenant {}{}", tenant.name, deletion_suffix(tenant.deleted)),
+        Fact::Stream(stream) => format!("stream {}{}", stream.name, deletion_suffix(stream.deleted)),
         Fact::Organisation(organisation) => {
             format!("{} v{} of {}", organisation.name, organisation.version, organisation.tenants.len())
         }
@@ -111,8 +112,8 @@ fn drain_facts(catalog: &mut Catalog) -> Vec<String> {
         Fact::Invoice(invoice) => format!("{} {}", invoice.number, invoice.organisation),
     });
     let (facts, last_fact_number): (Vec<String>, _) = (facts.collect(), catalog.billing().last_fact_number());
-    let numbers = catalog.billing().pending_facts().map(|fact| fact.number);
-    assert!(numbers.eq(last_fact_number + 1 - facts.len() as u64..=last_fact_number), "without gaps");
+    let fact_numbers = catalog.billing().pending_facts().map(|fact| fact.number);
+    assert!(fact_numbers.eq(last_fact_number + 1 - facts.len() as u64..=last_fact_number), "without gaps");
     assert_eq!(apply_billing(catalog, BillingChange::Published(last_fact_number)), Ok(!facts.is_empty()));
     facts
 }
@@ -156,7 +157,7 @@ fn metering_starts_once_and_records_existing_objects() {
         ),
         (Ok(true), Ok(false))
     );
-    let expected = [
+    let expected_facts = [
         "metering 1000",
         "region us",
         "region eu",
@@ -165,7 +166,7 @@ fn metering_starts_once_and_records_existing_objects() {
         "stream old",
         "card list v1",
     ];
-    assert_eq!(drain_facts(&mut catalog), expected);
+    assert_eq!(drain_facts(&mut catalog), expected_facts);
 
     let usage_stream = catalog.usage_stream().unwrap().clone();
     assert_eq!((usage_stream.settings.partitions, usage_stream.settings.has_retention()), (1, false));
@@ -182,12 +183,12 @@ fn metering_starts_once_and_records_existing_objects() {
     assert_eq!(drain_facts(&mut catalog), ["stream new", "stream old deleted"]);
     let first_origin = Origin::first(RegionId(1));
     let restored_origin = Origin { incarnation: Incarnation(2), ..first_origin };
-    let predates = |stream, origin| catalog.billing().predates_metering(stream, origin);
+    let predates_metering = |stream, origin| catalog.billing().predates_metering(stream, origin);
     assert_eq!(
         [
-            predates(old_stream, first_origin),
-            predates(new_stream, first_origin),
-            predates(old_stream, restored_origin)
+            predates_metering(old_stream, first_origin),
+            predates_metering(new_stream, first_origin),
+            predates_metering(old_stream, restored_origin)
         ],
         [true, false, false]
     );
@@ -254,34 +255,37 @@ fn tenant_belongs_to_one_organisation_until_deletion() {
 #[test]
 fn deleting_organisation_deletes_budgets() {
     let mut catalog = bootstrapped_catalog();
-    let budget = |thresholds: &[u32]| {
+    let put_budget_change = |thresholds: &[u32]| {
         let (organisation, name, amount) = ("acme".into(), "all".into(), "10".into());
         let thresholds = thresholds.to_vec();
         BillingChange::PutBudget(v1::Budget { organisation, name, amount, thresholds, ..Default::default() })
     };
-    assert_eq!(apply_billing(&mut catalog, budget(&[])), Err(CatalogErrorCode::BillingNotFound));
+    assert_eq!(apply_billing(&mut catalog, put_budget_change(&[])), Err(CatalogErrorCode::BillingNotFound));
     apply_billing(&mut catalog, put_organisation(organisation("acme", "", &[]))).unwrap();
     for invalid in [&[0][..], &[80, 80], &[100, 80], &[1001]] {
         assert_eq!(
-            apply_billing(&mut catalog, budget(invalid)),
+            apply_billing(&mut catalog, put_budget_change(invalid)),
             Err(CatalogErrorCode::Malformed),
             "{invalid:?}"
         );
     }
     assert_eq!(
-        (apply_billing(&mut catalog, budget(&[50])), apply_billing(&mut catalog, budget(&[50]))),
+        (
+            apply_billing(&mut catalog, put_budget_change(&[50])),
+            apply_billing(&mut catalog, put_budget_change(&[50]))
+        ),
         (Ok(true), Ok(false))
     );
     apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["default"]))).unwrap();
     assert_eq!(catalog.billing().organisation("acme").unwrap().budgets().count(), 1);
     apply_billing(&mut catalog, BillingChange::DeleteOrganisation("acme".into())).unwrap();
     apply_billing(&mut catalog, put_organisation(organisation("acme", "", &[]))).unwrap();
-    let delete = BillingChange::DeleteBudget(v1::Budget {
+    let delete_budget_change = BillingChange::DeleteBudget(v1::Budget {
         organisation: "acme".into(),
         name: "all".into(),
         ..Default::default()
     });
-    assert_eq!(apply_billing(&mut catalog, delete), Ok(false));
+    assert_eq!(apply_billing(&mut catalog, delete_budget_change), Ok(false));
 }
 
 #[test]
@@ -296,24 +300,35 @@ fn enforces_stream_and_partition_quotas() {
     assert_eq!(apply_billing(&mut catalog, quota(Some(2), Some(5))), Ok(false));
     assert_eq!((catalog.billing().quota_version(), catalog.billing().metering()), (1, None));
 
-    let rejected = ApiError::from(apply_checked(&mut catalog, create_stream_change("two", 4)).unwrap_err());
-    let details = ["subject", "quota", "limit", "excess"].map(|key| rejected.metadata[key].as_str());
-    assert_eq!((rejected.reason, details), (Reason::QuotaUsedUp, ["tenant:default", "partitions", "5", "2"]));
+    let quota_error =
+        ApiError::from(apply_checked(&mut catalog, create_stream_change("two", 4)).unwrap_err());
+    let error_details = ["subject", "quota", "limit", "excess"].map(|key| quota_error.metadata[key].as_str());
+    assert_eq!(
+        (quota_error.reason, error_details),
+        (Reason::QuotaUsedUp, ["tenant:default", "partitions", "5", "2"])
+    );
     let second_stream = create_stream(&mut catalog, "two", 1);
     assert_eq!(create_stream(&mut catalog, "two", 1), second_stream, "what is there is answered");
     assert_eq!(
         error_code(apply_checked(&mut catalog, create_stream_change("three", 1))),
         CatalogErrorCode::QuotaUsedUp
     );
-    let update =
+    let update_stream_change =
         |settings| Change::UpdateStream(UpdateStream { id: second_stream, settings, expected_version: None });
-    assert_eq!(error_code(apply_checked(&mut catalog, update(settings(3)))), CatalogErrorCode::QuotaUsedUp);
-    apply_checked(&mut catalog, update(settings(2))).unwrap();
+    assert_eq!(
+        error_code(apply_checked(&mut catalog, update_stream_change(settings(3)))),
+        CatalogErrorCode::QuotaUsedUp
+    );
+    apply_checked(&mut catalog, update_stream_change(settings(2))).unwrap();
     assert_eq!(catalog.partition_count(TenantId::DEFAULT), 5);
 
     // A tenant that exceeds a lowered quota can still update and delete its streams.
     apply_billing(&mut catalog, quota(Some(0), Some(0))).unwrap();
-    apply_checked(&mut catalog, update(StreamSettings { retention_ms: Some(9), ..settings(2) })).unwrap();
+    apply_checked(
+        &mut catalog,
+        update_stream_change(StreamSettings { retention_ms: Some(9), ..settings(2) }),
+    )
+    .unwrap();
     apply_checked(&mut catalog, Change::DeleteStream(first_stream)).unwrap();
     assert_eq!(catalog.partition_count(TenantId::DEFAULT), 2);
 }
@@ -368,11 +383,14 @@ fn never_reuses_rate_card_version() {
     let changed = ["a", "a", "b"].map(|text| put_card(&mut catalog, "list", text, "EUR"));
     assert_eq!(changed, [Ok(true), Ok(false), Ok(true)]);
     apply_billing(&mut catalog, put_organisation(organisation("acme", "list", &[]))).unwrap();
-    let delete = || BillingChange::DeleteRateCard("list".into());
-    assert_eq!(apply_billing(&mut catalog, delete()), Err(CatalogErrorCode::CardInUse));
+    let delete_card_change = || BillingChange::DeleteRateCard("list".into());
+    assert_eq!(apply_billing(&mut catalog, delete_card_change()), Err(CatalogErrorCode::CardInUse));
     apply_billing(&mut catalog, put_organisation(organisation("acme", "", &[]))).unwrap();
     assert_eq!(
-        (apply_billing(&mut catalog, delete()), apply_billing(&mut catalog, delete())),
+        (
+            apply_billing(&mut catalog, delete_card_change()),
+            apply_billing(&mut catalog, delete_card_change())
+        ),
         (Ok(true), Ok(false))
     );
     put_card(&mut catalog, "list", "b", "USD").unwrap();
@@ -414,8 +432,9 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
     assert_eq!(catalog.billing().card("list").unwrap().last_invoiced_month, "2026-02");
 
     let kind = v1::invoice::Kind::CreditNote.into();
-    let note = v1::Invoice { kind, corrects: "INV-000001".into(), ..invoice(&catalog, "a", "2026-01") };
-    let (credit, version) = (BillingChange::Credit(note), Some(catalog.billing().terms_version()));
+    let credit_note =
+        v1::Invoice { kind, corrects: "INV-000001".into(), ..invoice(&catalog, "a", "2026-01") };
+    let (credit, version) = (BillingChange::Credit(credit_note), Some(catalog.billing().terms_version()));
     assert_eq!(
         apply_billing(&mut catalog, credit.clone(),),
         Err(CatalogErrorCode::Malformed),
@@ -460,36 +479,43 @@ fn full_billing_outbox_blocks_creation_but_not_deletion() {
 
 #[test]
 fn only_billing_commands_may_be_large() {
-    let max_bytes = |change| Catalog::max_command_bytes(&command_at(1, change).to_bytes());
-    assert_eq!(max_bytes(Change::billing(BillingChange::Published(1), None)), MAX_BILLING_COMMAND_BYTES);
-    assert_eq!(max_bytes(create_stream_change("orders", 1)), 48 * 1024);
+    let max_command_bytes_for = |change| Catalog::max_command_bytes(&command_at(1, change).to_bytes());
+    assert_eq!(
+        max_command_bytes_for(Change::billing(BillingChange::Published(1), None)),
+        MAX_BILLING_COMMAND_BYTES
+    );
+    assert_eq!(max_command_bytes_for(create_stream_change("orders", 1)), 48 * 1024);
 }
 
 #[test]
 fn only_a_restore_sets_an_opening_balance_and_only_before_the_first_invoice() {
     let mut catalog = catalog_with_tenants(&[]);
     catalog.feature_level = FeatureLevel::V0_3.number();
-    let balance =
+    let opening_balance_for =
         |month: &str| Some(v1::OpeningBalance { invoiced_through: month.into(), ..Default::default() });
-    let restore = |month: &str| {
+    let restore_balance_change = |month: &str| {
         BillingChange::ContinueNumbers(v1::CatalogInvoiceNumbers {
             organisation: "acme".into(),
-            opening_balance: balance(month),
+            opening_balance: opening_balance_for(month),
             ..Default::default()
         })
     };
     let put_with_forged_balance = || {
         put_organisation(v1::Organisation {
-            opening_balance: balance("2020-01"),
+            opening_balance: opening_balance_for("2020-01"),
             ..organisation("acme", "", &[])
         })
     };
-    assert_eq!(apply_billing(&mut catalog, restore("2026-01")), Ok(false), "there is no such organisation");
+    assert_eq!(
+        apply_billing(&mut catalog, restore_balance_change("2026-01")),
+        Ok(false),
+        "there is no such organisation"
+    );
     assert_eq!(apply_billing(&mut catalog, put_with_forged_balance()), Ok(true));
     assert_eq!(catalog.billing().organisation("acme").unwrap().organisation.opening_balance, None);
-    assert_eq!(apply_billing(&mut catalog, restore("2026-01")), Ok(true));
-    assert_eq!(apply_billing(&mut catalog, restore("2026-01")), Ok(false));
+    assert_eq!(apply_billing(&mut catalog, restore_balance_change("2026-01")), Ok(true));
+    assert_eq!(apply_billing(&mut catalog, restore_balance_change("2026-01")), Ok(false));
     assert_eq!(apply_billing(&mut catalog, put_with_forged_balance()), Ok(false));
     assert_eq!(seal_invoices(&mut catalog, &[("acme", "2026-03")]), Ok(true));
-    assert_eq!(apply_billing(&mut catalog, restore("2026-02")), Ok(false));
+    assert_eq!(apply_billing(&mut catalog, restore_balance_change("2026-02")), Ok(false));
 }

@@ -156,7 +156,8 @@ pub struct UpdateStream {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettleDeletion {
     pub stream: StreamId,
-    /// Nodes that have seen the deletion and store no later events that still await discarding or republishing.
+    /// Nodes that have seen the deletion, and that hold no unresolved events published after it. An operator resolves
+    /// such events by discarding or republishing them.
     pub acked_nodes: Vec<NodeId>,
     /// Events before this cursor were discarded or republished.
     pub resolved_before: Option<Cursor>,
@@ -172,10 +173,10 @@ pub struct RestoreRegion {
     pub voters: Vec<NodeId>,
     /// Nodes whose disks are lost or abandoned. Their ids and disks are rejected permanently.
     pub lost_nodes: Vec<NodeId>,
-    /// How much data survives from the ending incarnation, from earlier ones, and from other regions' past
-    /// incarnations. Publishing waits until the region has recovered its own part, and nodes that store some of it join
-    /// the first replica sets. For an incarnation of this region that is not listed, the record of an earlier restore
-    /// applies, if any.
+    /// How much data survives from incarnations that have ended, in this region and in others.
+    ///
+    /// Publishing waits until the region has recovered its own surviving data, and the nodes that store it join the
+    /// first replica sets. An unlisted incarnation of this region keeps the entry from an earlier restore, if any.
     pub past_incarnations: Vec<PastIncarnation>,
 }
 

@@ -165,16 +165,20 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogAudit) -> Result<Self, CatalogError> {
-        Ok(match wire.change.ok_or_else(|| malformed("internal error: a request to change the audit stream specifies no operation"))? {
-            WireAudit::Open(_) => Self::CreateStream,
-            WireAudit::Keep(event) => Self::Buffer(event),
-            WireAudit::Published(published) => Self::Published(published.numbers),
-        })
+        Ok(
+            match wire.change.ok_or_else(|| {
+                malformed("internal error: a request to change the audit stream specifies no operation")
+            })? {
+                WireAudit::Open(_) => Self::CreateStream,
+                WireAudit::Keep(event) => Self::Buffer(event),
+                WireAudit::Published(published) => Self::Published(published.numbers),
+            },
+        )
     }
 }
 
-/// Decodes the surviving data of past incarnations. `recovered` is the legacy field, which describes only
-/// `ended_incarnation`.
+/// Decodes how much data survives from a restored region's earlier incarnations. `recovered` is the legacy field, which
+/// describes only `ended_incarnation`.
 fn past_incarnations_from_wire(
     region: RegionId,
     ended_incarnation: u16,
@@ -374,7 +378,9 @@ impl TryFrom<v1::CatalogDeletion> for StreamDeletion {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogDeletion) -> Result<Self, CatalogError> {
-        let stream = wire.stream.ok_or_else(|| malformed("the catalog's record of a deleted stream is invalid: it does not specify the stream"))?;
+        let stream = wire.stream.ok_or_else(|| {
+            malformed("the catalog's record of a deleted stream is invalid: it does not specify the stream")
+        })?;
         let pending_nodes = wire.unheard.into_iter();
         Ok(Self {
             stream: Arc::new(stream.try_into()?),

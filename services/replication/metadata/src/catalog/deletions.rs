@@ -32,7 +32,9 @@ pub(super) fn record_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, de
 pub(super) fn settle_deletion(catalog: &mut Catalog, progress: SettleDeletion) -> Reply {
     let SettleDeletion { stream, acked_nodes, resolved_before } = progress;
     if resolved_before.as_ref().is_some_and(|resolved_before| resolved_before.stream != stream) {
-        return Err(malformed(format!("internal error: the deletion progress of stream {stream} contains a cursor of another stream")));
+        return Err(malformed(format!(
+            "internal error: the deletion progress of stream {stream} contains a cursor of another stream"
+        )));
     }
     if let Some(deletion) = catalog.deletion(stream) {
         let mut pending_nodes = deletion.pending_nodes.clone();

@@ -31,7 +31,7 @@ fn tracks_deletion_until_every_node_acknowledges() {
         "no node has reported yet"
     );
 
-    // Region 1 has seen the deletion, and had region 2's events only up to offset 30.
+    // Region 1 has seen the deletion. At that point it had mirrored region 2's events only up to offset 30.
     settle(&mut catalog, &[1], &[(1, 50), (2, 30)]);
     let deletion = catalog.deletion(StreamId(1)).unwrap();
     assert_eq!(deletion.first_stray_offset(lane(1, 0)), None, "it takes nothing any more");
@@ -51,13 +51,13 @@ fn tracks_deletion_until_every_node_acknowledges() {
     assert_eq!(catalog.deletions().count(), 0);
     settle(&mut catalog, &[2], &[]);
 
-    let wrong_stream = SettleDeletion {
+    let wrong_stream_report = SettleDeletion {
         stream: StreamId(1),
         acked_nodes: vec![],
         resolved_before: Some(Cursor::start(StreamId(2))),
     };
     assert_eq!(
-        error_code(catalog.apply(command_at(9, Change::SettleDeletion(wrong_stream)))),
+        error_code(catalog.apply(command_at(9, Change::SettleDeletion(wrong_stream_report)))),
         CatalogErrorCode::Malformed
     );
 }
@@ -87,8 +87,8 @@ fn lists_deleted_streams_with_same_name() {
         catalog.apply(command_at(2, Change::DeleteStream(id))).unwrap();
     }
     catalog.apply(command_at(1, create_stream_change("orders", 1))).unwrap();
-    let predecessors =
+    let deleted_predecessors_of =
         |id| catalog.deleted_predecessors(catalog.stream(StreamId(id)).unwrap()).collect::<Vec<_>>();
-    assert_eq!(predecessors(5), [StreamId(4), StreamId(3), StreamId(1)]);
-    assert_eq!(predecessors(2), []);
+    assert_eq!(deleted_predecessors_of(5), [StreamId(4), StreamId(3), StreamId(1)]);
+    assert_eq!(deleted_predecessors_of(2), []);
 }

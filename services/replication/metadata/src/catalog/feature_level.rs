@@ -25,7 +25,8 @@ pub enum FeatureLevel {
     Scram = 9,
     /// Transactional batches and their commit or abort markers.
     Transactions = 10,
-    /// Events over 1 MiB. Only publishes check this level: the catalog accepted any label before, and its log must replay unchanged.
+    /// Events over 1 MiB. Publishes check this level, but the catalog does not: it has always accepted the stream label
+    /// that raises the limit, and its log must replay unchanged.
     LargeEvents = 11,
     /// Metering, organisations, quotas, budgets, rate cards and the billing role.
     Billing = 12,

@@ -34,8 +34,8 @@ pub(super) fn start_metering(
     }
     let mut settings = StreamSettings::default();
     MaxMessageBytes(MAX_USAGE_EVENT_BYTES as u64).set(&mut settings.labels);
-    // Store the metering window as a stream label, so that backups can read it without `GetMetering`, which makes a
-    // node read all usage.
+    // Store the metering window's length as a stream label. Backups can then read it without calling `GetMetering`,
+    // which makes a node read all usage.
     window.set(&mut settings.labels);
     catalog.create_system_stream(USAGE_STREAM, settings, now)?;
     let metering = v1::Metering { since_ms: now.0, window_ms };
@@ -68,7 +68,8 @@ pub(super) enum Lifecycle {
     Deleted,
 }
 
-/// These methods skip the system tenant, because it is never metered.
+/// Records the creation and deletion of tenants and streams for billing. Skips the system tenant, which is never
+/// metered.
 impl Billing {
     pub(super) fn record_tenant(&mut self, tenant: &TenantRow, lifecycle: Lifecycle, now: Timestamp) {
         if tenant.id != TenantId::SYSTEM {

@@ -50,9 +50,9 @@ mod tests {
             let row = RegionRow { incarnation: Incarnation(incarnation), ..row };
             catalog.regions.insert_mut(row.id, Arc::new(row));
         }
-        let input = "shard r1.2/0 of r2.1, not (r1.1/3): lane 7:0@r2.1; r9.1/4 and 1.5 s";
-        let expected = "shard us/0 of eu, not (us@1/3): lane 7:0@eu; r9.1/4 and 1.5 s";
-        assert_eq!(catalog.replace_ids_with_names(input), expected);
+        let text_with_ids = "shard r1.2/0 of r2.1, not (r1.1/3): lane 7:0@r2.1; r9.1/4 and 1.5 s";
+        let text_with_names = "shard us/0 of eu, not (us@1/3): lane 7:0@eu; r9.1/4 and 1.5 s";
+        assert_eq!(catalog.replace_ids_with_names(text_with_ids), text_with_names);
         let shard = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(3) };
         assert_eq!(catalog.shard_name(shard), "us@1/3");
     }

@@ -203,7 +203,8 @@ impl Catalog {
         }
         self.nodes.remove_mut(&id);
         self.removed_nodes.insert_mut(id, node.disk);
-        // Forget the past-incarnation data that only the removed node stored, so that recovery stops waiting for it.
+        // Forget which data the removed node held from before its region was restored, so that recovery stops waiting
+        // for that data.
         if let Some(region) = self
             .region(node.region)
             .filter(|row| row.past_incarnations.iter().any(|past| past.node_seqs.contains_key(&id)))
@@ -242,7 +243,7 @@ mod tests {
     #[test]
     fn replacement_node_may_reuse_addresses_of_replaced_node() {
         let mut catalog = Catalog::default();
-        let mut apply = |change: Change| {
+        let mut apply_change = |change: Change| {
             catalog.apply(Command::new(Timestamp(1), change)).map(drop).map_err(|error| error.code)
         };
         let register_at_address_of = |id: u32, other_node: u32, replaces: Option<u32>| {
@@ -250,21 +251,40 @@ mod tests {
             let replaces = replaces.map(NodeId);
             Change::RegisterNode(NodeRow { peer_address, client_address, replaces, ..node_row(id, 1) })
         };
-        apply(Change::Genesis(Genesis { feature_level: FeatureLevel::V0_3.number() - 1, ..genesis(&[1]) }))
-            .unwrap();
-        apply(Change::RegisterNode(node_row(3, 1))).unwrap();
+        apply_change(Change::Genesis(Genesis {
+            feature_level: FeatureLevel::V0_3.number() - 1,
+            ..genesis(&[1])
+        }))
+        .unwrap();
+        apply_change(Change::RegisterNode(node_row(3, 1))).unwrap();
         assert_eq!(
-            apply(register_at_address_of(4, 3, Some(3))),
+            apply_change(register_at_address_of(4, 3, Some(3))),
             Err(Code::AddressTaken),
             "as older releases judge it"
         );
 
-        apply(Change::RaiseFeatureLevel(FeatureLevel::V0_3.number())).unwrap();
-        assert_eq!(apply(register_at_address_of(4, 3, None)), Err(Code::AddressTaken));
-        assert_eq!(apply(register_at_address_of(4, 1, Some(3))), Err(Code::AddressTaken), "node 1 stays");
-        assert_eq!(apply(register_at_address_of(4, 3, Some(3))), Ok(()));
-        assert_eq!(apply(register_at_address_of(4, 3, None)), Ok(()), "admitting it again changes nothing");
-        assert_eq!(apply(register_at_address_of(5, 3, None)), Err(Code::AddressTaken), "now it is node 4's");
-        assert_eq!(apply(register_at_address_of(5, 3, Some(4))), Ok(()), "the replacement was lost too");
+        apply_change(Change::RaiseFeatureLevel(FeatureLevel::V0_3.number())).unwrap();
+        assert_eq!(apply_change(register_at_address_of(4, 3, None)), Err(Code::AddressTaken));
+        assert_eq!(
+            apply_change(register_at_address_of(4, 1, Some(3))),
+            Err(Code::AddressTaken),
+            "node 1 stays"
+        );
+        assert_eq!(apply_change(register_at_address_of(4, 3, Some(3))), Ok(()));
+        assert_eq!(
+            apply_change(register_at_address_of(4, 3, None)),
+            Ok(()),
+            "admitting it again changes nothing"
+        );
+        assert_eq!(
+            apply_change(register_at_address_of(5, 3, None)),
+            Err(Code::AddressTaken),
+            "now it is node 4's"
+        );
+        assert_eq!(
+            apply_change(register_at_address_of(5, 3, Some(4))),
+            Ok(()),
+            "the replacement was lost too"
+        );
     }
 }

@@ -32,13 +32,13 @@ pub fn check_organisation(organisation: &v1::Organisation) -> Result<(), Catalog
     check_name("an organisation", name)?;
     check_labels("an organisation", labels)?;
     tenants.iter().try_for_each(|tenant| check_labels("a tenant", &tenant.labels))?;
-    let label_bytes = |labels: &BTreeMap<String, String>| -> usize {
+    let total_label_bytes = |labels: &BTreeMap<String, String>| -> usize {
         labels.iter().map(|(key, value)| key.len() + value.len()).sum()
     };
-    let organisation_label_bytes = label_bytes(labels);
+    let organisation_label_bytes = total_label_bytes(labels);
     let tenant_list_bytes = tenants
         .iter()
-        .map(|tenant| tenant.name.len() + label_bytes(&tenant.labels) + organisation_label_bytes)
+        .map(|tenant| tenant.name.len() + total_label_bytes(&tenant.labels) + organisation_label_bytes)
         .sum();
     for (count, max, unit) in [
         (display_name.len(), MAX_DISPLAY_NAME_BYTES, "bytes in its display name"),
@@ -67,13 +67,13 @@ pub(super) fn put_organisation(
     let existing = catalog.billing.organisation(&requested.name).cloned().unwrap_or_default();
     let version = existing.organisation.version;
     if let Some(expected) = expected_version.filter(|expected| *expected != version) {
-        let conflict = match (version, expected) {
+        let version_conflict = match (version, expected) {
             (0, _) => "does not exist".to_owned(),
             (_, 0) => "already exists".to_owned(),
             _ => format!("is at version {version}, not {expected}"),
         };
         let message = format!(
-            "organisation {} {conflict}; fetch the organisation's current settings and retry",
+            "organisation {} {version_conflict}; fetch the organisation's current settings and retry",
             requested.name
         );
         return Err(reject(Code::VersionConflict, message));
@@ -185,7 +185,7 @@ impl Billing {
         Ok(true)
     }
 
-    /// Increments the organisation's version and stores it in place of `row`.
+    /// Increments the version of `organisation`, and stores it as the replacement of the existing record `row`.
     fn update_organisation(
         &mut self,
         row: OrganisationRow,

@@ -11,7 +11,7 @@ use super::fields::to_u16;
 /// A node's applied seq for each shard, keyed by origin and shard number.
 pub type ShardPositions = BTreeMap<(Origin, u32), Seq>;
 
-/// The surviving data of a past incarnation of any region, as nodes reported it before a restore.
+/// The data that survives from a region's past incarnation, as nodes reported it before a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PastIncarnation {
     pub origin: Origin,
@@ -23,35 +23,35 @@ pub struct PastIncarnation {
 }
 
 impl PastIncarnation {
-    /// Combines the nodes' applied seqs, which are safe to use because applied frames are always committed. Each report
-    /// has the node, whether it remains in the restored region, and its shard positions.
+    /// Builds the record from the nodes' applied seqs, which are always committed. Each report is (node, whether the
+    /// node remains in the restored region, its applied seq per shard).
     pub fn from_reports(origin: Origin, shards: u16, reports: &[(NodeId, bool, ShardPositions)]) -> Self {
-        let mut past =
+        let mut past_incarnation =
             Self { origin, remote_seqs: vec![Seq::ZERO; usize::from(shards)], node_seqs: BTreeMap::new() };
         for (node, is_local, seqs) in reports {
             let seqs: Vec<Seq> = (0..u32::from(shards))
                 .map(|shard_no| seqs.get(&(origin, shard_no)).copied().unwrap_or_default())
                 .collect();
             if !is_local {
-                past.remote_seqs = past
+                past_incarnation.remote_seqs = past_incarnation
                     .remote_seqs
                     .iter()
                     .zip(&seqs)
                     .map(|(highest_seq, seq)| *highest_seq.max(seq))
                     .collect();
             } else if seqs.iter().any(|seq| *seq > Seq::ZERO) {
-                past.node_seqs.insert(*node, seqs);
+                past_incarnation.node_seqs.insert(*node, seqs);
             }
         }
-        past
+        past_incarnation
     }
 
     /// Merges in the per-node seqs from `previous`, because a node that did not report this time still has its data.
     pub(super) fn merge_node_seqs(&mut self, previous: &Self) {
         for (node, seqs) in &previous.node_seqs {
-            let current = self.node_seqs.entry(*node).or_insert_with(|| seqs.clone());
-            for (current, previous) in current.iter_mut().zip(seqs) {
-                *current = (*current).max(*previous);
+            let current_seqs = self.node_seqs.entry(*node).or_insert_with(|| seqs.clone());
+            for (current_seqs, previous) in current_seqs.iter_mut().zip(seqs) {
+                *current_seqs = (*current_seqs).max(*previous);
             }
         }
     }
@@ -59,8 +59,8 @@ impl PastIncarnation {
     /// Merges another record of the same incarnation, keeping the higher seqs.
     pub fn merge(&mut self, other: &Self) {
         self.merge_node_seqs(other);
-        let len = self.remote_seqs.len().max(other.remote_seqs.len());
-        self.remote_seqs.resize(len, Seq::ZERO);
+        let shard_count = self.remote_seqs.len().max(other.remote_seqs.len());
+        self.remote_seqs.resize(shard_count, Seq::ZERO);
         for (seq, other_seq) in self.remote_seqs.iter_mut().zip(&other.remote_seqs) {
             *seq = (*seq).max(*other_seq);
         }
@@ -68,8 +68,9 @@ impl PastIncarnation {
 
     /// Returns the highest seq of a shard in any region. `None` if there is no such shard.
     pub fn highest_seq(&self, shard: u16) -> Option<Seq> {
-        let seq_of = |seqs: &Vec<Seq>| seqs.get(usize::from(shard)).copied();
-        seq_of(&self.remote_seqs).map(|seq| self.node_seqs.values().filter_map(seq_of).fold(seq, Seq::max))
+        let shard_seq_in = |seqs: &Vec<Seq>| seqs.get(usize::from(shard)).copied();
+        shard_seq_in(&self.remote_seqs)
+            .map(|seq| self.node_seqs.values().filter_map(shard_seq_in).fold(seq, Seq::max))
     }
 }
 
@@ -79,20 +80,22 @@ impl From<&PastIncarnation> for v1::PastShards {
     fn from(past: &PastIncarnation) -> Self {
         let highest_seqs: Vec<u64> =
             (0..).map_while(|shard_no| past.highest_seq(shard_no)).map(|seq| seq.0).collect();
-        let deficits = |seqs: &[Seq]| -> Vec<u64> {
+        let to_seq_deficits = |seqs: &[Seq]| -> Vec<u64> {
             highest_seqs
                 .iter()
                 .zip(seqs)
                 .map(|(highest_seqs, seq)| highest_seqs.saturating_sub(seq.0))
                 .collect()
         };
-        let holders =
-            past.node_seqs.iter().map(|(node, seqs)| v1::PastHolder { node: node.0, lacks: deficits(seqs) });
-        let remote_seqs = deficits(&past.remote_seqs);
+        let wire_holders = past
+            .node_seqs
+            .iter()
+            .map(|(node, seqs)| v1::PastHolder { node: node.0, lacks: to_seq_deficits(seqs) });
+        let remote_seqs = to_seq_deficits(&past.remote_seqs);
         Self {
             origin: Some(past.origin.into()),
-            holders: holders.collect(),
-            elsewhere_lacks: if remote_seqs.iter().all(|deficits| *deficits == 0) {
+            holders: wire_holders.collect(),
+            elsewhere_lacks: if remote_seqs.iter().all(|to_seq_deficits| *to_seq_deficits == 0) {
                 vec![]
             } else {
                 remote_seqs
@@ -106,35 +109,40 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
     type Error = CatalogError;
 
     fn try_from(wire: v1::PastShards) -> Result<Self, CatalogError> {
-        let origin = wire.origin.ok_or_else(|| malformed("the catalog's record of a region restore is invalid: it does not specify the region and its \
-         previous incarnation"))?;
+        let origin = wire.origin.ok_or_else(|| {
+            malformed(
+                "the catalog's record of a region restore is invalid: it does not specify the region and its \
+         previous incarnation",
+            )
+        })?;
         let origin = Origin {
             region: RegionId(to_u16("region", origin.region)?),
             incarnation: Incarnation(to_u16("incarnation", origin.incarnation)?),
         };
-        let seqs = |deficits: Vec<u64>, default_deficit: u64| -> Vec<Seq> {
-            let deficits = deficits.into_iter().chain(std::iter::repeat(default_deficit));
+        let seqs = |to_seq_deficits: Vec<u64>, default_deficit: u64| -> Vec<Seq> {
+            let to_seq_deficits = to_seq_deficits.into_iter().chain(std::iter::repeat(default_deficit));
             wire.through
                 .iter()
-                .zip(deficits)
-                .map(|(highest_seqs, deficits)| Seq(highest_seqs.saturating_sub(deficits)))
+                .zip(to_seq_deficits)
+                .map(|(highest_seqs, to_seq_deficits)| Seq(highest_seqs.saturating_sub(to_seq_deficits)))
                 .collect()
         };
         let remote_seqs = seqs(wire.elsewhere_lacks, 0);
-        let holders = wire.holders.into_iter();
-        let seqs = holders.map(|holder| (NodeId(holder.node), seqs(holder.lacks, u64::MAX))).collect();
+        let wire_holders = wire.holders.into_iter();
+        let seqs = wire_holders.map(|holder| (NodeId(holder.node), seqs(holder.lacks, u64::MAX))).collect();
         Ok(Self { origin, remote_seqs, node_seqs: seqs })
     }
 }
 
-/// Converts the legacy `recovered` field, which holds the seqs to recover for the previous incarnation.
+/// Converts the legacy `recovered` protobuf field, which lists for each shard the last seq to recover from the previous
+/// incarnation.
 pub(super) fn from_legacy_field(
     region: RegionId,
     ended_incarnation: u16,
-    recovered: Vec<u64>,
+    recovered_seqs: Vec<u64>,
 ) -> Option<PastIncarnation> {
     let origin = Origin { region, incarnation: Incarnation(ended_incarnation) };
-    let remote_seqs: Vec<Seq> = recovered.into_iter().map(Seq).collect();
+    let remote_seqs: Vec<Seq> = recovered_seqs.into_iter().map(Seq).collect();
     (!remote_seqs.is_empty() && ended_incarnation > 0).then(|| PastIncarnation {
         origin,
         remote_seqs,

@@ -60,12 +60,14 @@ pub(super) fn check_quota(
         ("streams", quota.streams, catalog.stream_count(tenant) as u64, new_streams),
         ("partitions", quota.partitions, catalog.partition_count(tenant), partitions),
     ] {
-        let total = used + u64::from(additional);
-        let Some(limit) = limit.filter(|limit| additional > 0 && total > *limit) else { continue };
-        let (name, excess) = (&quota.tenant, total - limit);
+        let usage_after_change = used + u64::from(additional);
+        let Some(limit) = limit.filter(|limit| additional > 0 && usage_after_change > *limit) else {
+            continue;
+        };
+        let (name, excess) = (&quota.tenant, usage_after_change - limit);
         let message = format!(
             "tenant {name} has a quota of {limit} on {resource}, and this change would bring the total \
-             to {total} ({excess} over); delete a stream, or raise the quota with `meridian quota \
+             to {usage_after_change} ({excess} over); delete a stream, or raise the quota with `meridian quota \
              set`"
         );
         let error = reject(Code::QuotaUsedUp, message).with_detail("subject", format_args!("tenant:{name}"));

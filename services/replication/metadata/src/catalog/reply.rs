@@ -28,11 +28,11 @@ pub enum Outcome {
     NodeRemoved(NodeId),
     /// Contains the region in its new incarnation.
     RegionRestored(Arc<RegionRow>),
-    /// Progress on the stream's deletion was recorded.
+    /// Progress of a stream deletion was recorded: nodes acknowledged it, or events published after it were resolved.
     DeletionSettled(StreamId),
     /// Contains false if the access change was a no-op.
     AccessChanged(bool),
-    /// Pending audit events were added or removed.
+    /// Audit events were added to, or removed from, the queue of events waiting to be published.
     AuditUpdated,
     /// The settings of a share group were stored or deleted. False if nothing changed.
     ShareGroupStored(bool),
@@ -41,7 +41,8 @@ pub enum Outcome {
         changed: bool,
         /// The first catalog revision that includes the change.
         revision: u64,
-        /// Sequence number of the first invoice or credit note issued. Any others follow consecutively.
+        /// Number of the first invoice or credit note that the command issued. Further documents are numbered
+        /// consecutively.
         first_invoice_number: u64,
     },
     /// Contains the cluster's feature level after the command.

@@ -12,20 +12,20 @@ use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 
-/// Whether this node has applied the `required` seqs of a shard's past incarnations, so that the shard may accept
-/// publishes. Before that, a retry of an acknowledged event would be stored twice.
+/// Whether this node has applied a shard's past incarnations up to the required seqs. Until then the shard must not
+/// accept publishes, or a retry of an acknowledged event would be stored twice.
 ///
-/// The data must be on this node, because deduplication looks up producers only locally. So the placement driver puts a
-/// past shard's replicas on the same nodes as the current shard's.
-pub fn has_recovered(required: &[(ShardId, Seq)], applied: impl Fn(ShardId) -> Option<Seq>) -> bool {
-    required
-        .iter()
-        .all(|(required, required_seq)| applied(*required).is_some_and(|applied| applied >= *required_seq))
+/// The data must be on this node, because deduplication looks up producers only locally. The placement driver therefore
+/// puts a past shard's replicas on the same nodes as the current shard's.
+pub fn has_recovered(required_seqs: &[(ShardId, Seq)], applied: impl Fn(ShardId) -> Option<Seq>) -> bool {
+    required_seqs.iter().all(|(required_seqs, required_seq)| {
+        applied(*required_seqs).is_some_and(|applied| applied >= *required_seq)
+    })
 }
 
 impl Catalog {
-    /// Returns the shards that a node of `home_origin` stores: those of all incarnations of all regions, except later
-    /// incarnations of its own region, which a later process serves.
+    /// Returns the shards that a node writing as `home_origin` stores: every incarnation of every region, except later
+    /// incarnations of the node's own region. The node must restart to serve those.
     pub fn shards_for(&self, home_origin: Origin) -> Vec<ShardId> {
         let origins = self.regions().flat_map(|region| region.origins().map(move |origin| (region, origin)));
         origins
@@ -34,10 +34,11 @@ impl Catalog {
             .collect()
     }
 
-    /// Returns the shards that a link from `source` carries, each with whether its incarnation has ended. These are the
-    /// source's current shards and all past shards, because any region may hold the longest copy of a past shard.
+    /// Returns the shards to mirror from region `source`, each paired with whether its incarnation has ended. The list
+    /// has the source's current shards and every region's past shards, because any region may have the longest log of a
+    /// past shard.
     pub fn mirrored_shards(&self, source: RegionId) -> Vec<(ShardId, bool)> {
-        let shards = |row: &Arc<RegionRow>| {
+        let list_region_shards = |row: &Arc<RegionRow>| {
             let (row, current_origin) = (row.clone(), row.origin());
             let origins = row
                 .origins()
@@ -46,11 +47,11 @@ impl Catalog {
                 row.shards_of(origin).map(move |shard| (shard, origin != current_origin))
             })
         };
-        self.regions().flat_map(shards).collect()
+        self.regions().flat_map(list_region_shards).collect()
     }
 
-    /// Fences the old incarnation: the lost disks are rejected permanently, the old incarnation stops writing, and the
-    /// surviving nodes bootstrap a new placement.
+    /// Starts the region's next incarnation. The lost disks are rejected permanently, the old incarnation stops
+    /// writing, and the surviving nodes bootstrap a new placement.
     pub(super) fn restore_region(&mut self, restore: RestoreRegion) -> Reply {
         let region = self.region(restore.region).cloned().ok_or_else(|| {
             reject(Code::RegionNotFound, format!("region {} does not exist", restore.region))
@@ -86,17 +87,18 @@ impl Catalog {
         Ok(Outcome::RegionRestored(row))
     }
 
-    /// Returns the surviving data of each past incarnation, as given by `restore` or else by an earlier restore of the
-    /// region.
+    /// Returns the surviving data of each past incarnation, combining the reports in `restore` with the records of the
+    /// region's earlier restores.
     fn merge_past_incarnations(
         &self,
         region: &RegionRow,
         restore: &RestoreRegion,
         founders: &[NodeId],
     ) -> Result<Vec<PastIncarnation>, CatalogError> {
-        let mut by_origin: BTreeMap<Origin, PastIncarnation> = BTreeMap::new();
-        let previous = region.past_incarnations.iter().filter(|past| past.origin.region == region.id);
-        for mut past in previous.chain(&restore.past_incarnations).cloned() {
+        let mut incarnations_by_origin: BTreeMap<Origin, PastIncarnation> = BTreeMap::new();
+        let previously_recorded =
+            region.past_incarnations.iter().filter(|past| past.origin.region == region.id);
+        for mut past in previously_recorded.chain(&restore.past_incarnations).cloned() {
             let Origin { region: region_id, incarnation } = past.origin;
             let row = self
                 .region(region_id)
@@ -114,31 +116,31 @@ impl Catalog {
                     row.name, row.shard_count
                 )));
             }
-            if let Some(previous) = by_origin.get(&past.origin) {
-                past.merge_node_seqs(previous);
+            if let Some(previously_recorded) = incarnations_by_origin.get(&past.origin) {
+                past.merge_node_seqs(previously_recorded);
             }
             past.node_seqs.retain(|node, _| founders.contains(node));
-            by_origin.insert(past.origin, past);
+            incarnations_by_origin.insert(past.origin, past);
         }
-        Ok(by_origin.into_values().collect())
+        Ok(incarnations_by_origin.into_values().collect())
     }
 
     /// Returns every incarnation that will have ended once `region` is restored, with its shard count.
     pub fn past_origins_after_restore(&self, region: RegionId) -> Vec<(Origin, u16)> {
-        let ended_origins = |row: &Arc<RegionRow>| {
+        let list_ended_origins = |row: &Arc<RegionRow>| {
             let (shards, current_origin) = (row.shard_count, row.origin());
             let is_past = move |origin: &Origin| *origin != current_origin || current_origin.region == region;
             row.origins().filter(is_past).map(move |origin| (origin, shards))
         };
-        self.regions().flat_map(ended_origins).collect()
+        self.regions().flat_map(list_ended_origins).collect()
     }
 
     /// Returns the region's nodes that have a replacement but are not removed yet. Their disks are lost or abandoned.
     pub fn replaced_nodes(&self, region: &RegionName) -> BTreeSet<NodeId> {
         let Some(region) = self.region_by_name(region).map(|row| row.id) else { return BTreeSet::new() };
-        let rows = || self.nodes().filter(|row| row.region == region);
-        let replaced_ids: BTreeSet<NodeId> = rows().filter_map(|row| row.replaces).collect();
-        rows().map(|row| row.id).filter(|id| replaced_ids.contains(id)).collect()
+        let region_nodes = || self.nodes().filter(|row| row.region == region);
+        let replaced_ids: BTreeSet<NodeId> = region_nodes().filter_map(|row| row.replaces).collect();
+        region_nodes().map(|row| row.id).filter(|id| replaced_ids.contains(id)).collect()
     }
 
     /// Returns the region's nodes that have not been replaced.
@@ -149,12 +151,12 @@ impl Catalog {
         rows.map(|row| row.id).filter(|id| !lost_nodes.contains(id)).collect()
     }
 
-    /// Returns the nodes that may hold the region's data and must be queried before a restore. Excludes the lost nodes
-    /// and `new_nodes`, the replacements that know of no voters.
+    /// Returns the nodes to query for surviving data before a restore: all except the lost nodes and `new_nodes`, which
+    /// are replacements that have not joined the placement Raft group.
     pub fn nodes_to_query(&self, restore: &RestoreRegion, new_nodes: &BTreeSet<NodeId>) -> Vec<Arc<NodeRow>> {
-        let is_candidate =
+        let may_store_data =
             |row: &&Arc<NodeRow>| !restore.lost_nodes.contains(&row.id) && !new_nodes.contains(&row.id);
-        self.nodes().filter(is_candidate).cloned().collect()
+        self.nodes().filter(may_store_data).cloned().collect()
     }
 
     /// Checks that the voters have lost their majority, and returns the founders of the new placement.

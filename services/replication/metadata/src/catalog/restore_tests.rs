@@ -2,14 +2,14 @@
 
 use super::*;
 
-fn restore_change(incarnation: u16, voters: &[u32], lost: &[u32], recovered: usize) -> Change {
-    let ids = |nodes: &[u32]| nodes.iter().map(|&id| NodeId(id)).collect::<Vec<_>>();
+fn restore_change(incarnation: u16, voters: &[u32], lost_node_ids: &[u32], recovered: usize) -> Change {
+    let to_node_ids = |nodes: &[u32]| nodes.iter().map(|&id| NodeId(id)).collect::<Vec<_>>();
     let origin = Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
     Change::RestoreRegion(RestoreRegion {
         region: RegionId(1),
         incarnation: Incarnation(incarnation),
-        voters: ids(voters),
-        lost_nodes: ids(lost),
+        voters: to_node_ids(voters),
+        lost_nodes: to_node_ids(lost_node_ids),
         past_incarnations: vec![PastIncarnation {
             origin,
             remote_seqs: vec![Seq(7); recovered],
@@ -33,38 +33,45 @@ fn catalog_with_replacements() -> Catalog {
 #[test]
 fn restore_starts_next_incarnation() {
     let mut catalog = catalog_with_replacements();
-    let restored = catalog.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
-    let row = Arc::clone(catalog.region(RegionId(1)).unwrap());
-    assert_eq!(restored, Outcome::RegionRestored(Arc::clone(&row)));
+    let restore_outcome = catalog.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
+    let restored_region = Arc::clone(catalog.region(RegionId(1)).unwrap());
+    assert_eq!(restore_outcome, Outcome::RegionRestored(Arc::clone(&restored_region)));
     assert_eq!(
-        (row.incarnation, row.shard_count, row.past_incarnations[0].remote_seqs.len()),
+        (
+            restored_region.incarnation,
+            restored_region.shard_count,
+            restored_region.past_incarnations[0].remote_seqs.len()
+        ),
         (Incarnation(2), 16, 16)
     );
-    assert_eq!(row.founders, [NodeId(1), NodeId(5), NodeId(6)]);
-    assert_eq!(row.origins().map(|origin| origin.incarnation.0).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(restored_region.founders, [NodeId(1), NodeId(5), NodeId(6)]);
+    assert_eq!(restored_region.origins().map(|origin| origin.incarnation.0).collect::<Vec<_>>(), [1, 2]);
     for lost in [3, 4] {
         assert!(catalog.is_removed(NodeId(lost)) && catalog.node(NodeId(lost)).is_none());
     }
-    let reused_disk = catalog.apply(command_at(4, Change::RegisterNode(node_row(9, 1, 0xD3))));
-    assert_eq!(error_code(reused_disk), CatalogErrorCode::NodeRemoved, "given up for ever");
-    let bytes = catalog.snapshot();
-    assert_eq!(Catalog::restore(&bytes).unwrap(), catalog, "and all of it is in a snapshot");
+    let reused_disk_reply = catalog.apply(command_at(4, Change::RegisterNode(node_row(9, 1, 0xD3))));
+    assert_eq!(error_code(reused_disk_reply), CatalogErrorCode::NodeRemoved, "given up for ever");
+    let snapshot_bytes = catalog.snapshot();
+    assert_eq!(Catalog::restore(&snapshot_bytes).unwrap(), catalog, "and all of it is in a snapshot");
 }
 
 #[test]
 fn rejects_repeated_or_unneeded_restore() {
     let catalog = catalog_with_replacements();
-    let rejected = |change: Change| error_code(catalog.clone().apply(command_at(3, change)));
-    assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[3], 16)), CatalogErrorCode::RegionHealthy);
-    assert_eq!(rejected(restore_change(1, &[], &[3, 4], 16)), CatalogErrorCode::RegionHealthy);
-    assert_eq!(rejected(restore_change(2, &[1, 3, 4], &[3, 4], 16)), CatalogErrorCode::VersionConflict);
+    let rejection_code = |change: Change| error_code(catalog.clone().apply(command_at(3, change)));
+    assert_eq!(rejection_code(restore_change(1, &[1, 3, 4], &[3], 16)), CatalogErrorCode::RegionHealthy);
+    assert_eq!(rejection_code(restore_change(1, &[], &[3, 4], 16)), CatalogErrorCode::RegionHealthy);
+    assert_eq!(rejection_code(restore_change(2, &[1, 3, 4], &[3, 4], 16)), CatalogErrorCode::VersionConflict);
     assert_eq!(
-        rejected(restore_change(1, &[1, 3, 4], &[3, 2], 16)),
+        rejection_code(restore_change(1, &[1, 3, 4], &[3, 2], 16)),
         CatalogErrorCode::NodeNotFound,
         "of another region"
     );
-    assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[3, 4], 3)), CatalogErrorCode::Malformed);
-    assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[1, 3, 4, 5, 6], 16)), CatalogErrorCode::LastNode);
+    assert_eq!(rejection_code(restore_change(1, &[1, 3, 4], &[3, 4], 3)), CatalogErrorCode::Malformed);
+    assert_eq!(
+        rejection_code(restore_change(1, &[1, 3, 4], &[1, 3, 4, 5, 6], 16)),
+        CatalogErrorCode::LastNode
+    );
     let mut restored = catalog.clone();
     restored.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
     let after_first_restore = restored.clone();
@@ -78,7 +85,7 @@ fn rejects_repeated_or_unneeded_restore() {
 #[test]
 fn records_surviving_data_per_incarnation() {
     let mut catalog = catalog_with_replacements();
-    let us = |incarnation: u16| Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
+    let us_origin = |incarnation: u16| Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
     let past_incarnation = |origin: Origin, remote_seq: u64, node_seqs: &[(u32, u64)]| PastIncarnation {
         origin,
         remote_seqs: vec![Seq(remote_seq); 16],
@@ -98,55 +105,75 @@ fn records_surviving_data_per_incarnation() {
     let shard = |origin: Origin| ShardId { origin, no: ShardNo(3) };
     let first_node_seqs = [(1, 6), (4, 9), (5, 0)];
     let row =
-        restore_region(&mut catalog, 1, &[3, 4], vec![past_incarnation(us(1), 5, &first_node_seqs)]).unwrap();
-    assert_eq!(row.recovery_targets(shard(us(2))), [(shard(us(1)), Seq(6))]);
-    assert_eq!(row.recovery_targets(shard(us(1))), [], "what is over waits for nothing");
-    let holders = BTreeMap::from([(NodeId(1), Seq(6))]);
+        restore_region(&mut catalog, 1, &[3, 4], vec![past_incarnation(us_origin(1), 5, &first_node_seqs)])
+            .unwrap();
+    assert_eq!(row.recovery_targets(shard(us_origin(2))), [(shard(us_origin(1)), Seq(6))]);
+    assert_eq!(row.recovery_targets(shard(us_origin(1))), [], "what is over waits for nothing");
+    let expected_holders = BTreeMap::from([(NodeId(1), Seq(6))]);
     assert_eq!(
-        row.past_shard_holders().get(&shard(us(1))),
-        Some(&holders),
+        row.past_shard_holders().get(&shard(us_origin(1))),
+        Some(&expected_holders),
         "not who is lost, nor who has nothing"
     );
     assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
 
     let mut restored_twice = catalog.clone();
-    let row =
-        restore_region(&mut restored_twice, 2, &[5], vec![past_incarnation(us(2), 4, &[(1, 3), (6, 4)])])
-            .unwrap();
-    assert_eq!(row.recovery_targets(shard(us(3))), [(shard(us(1)), Seq(6)), (shard(us(2)), Seq(4))]);
-    let unreported = vec![past_incarnation(us(1), 5, &[]), past_incarnation(us(2), 4, &[])];
-    let row = restore_region(&mut catalog.clone(), 2, &[5], unreported).unwrap();
+    let row = restore_region(
+        &mut restored_twice,
+        2,
+        &[5],
+        vec![past_incarnation(us_origin(2), 4, &[(1, 3), (6, 4)])],
+    )
+    .unwrap();
     assert_eq!(
-        row.recovery_targets(shard(us(3)))[0].1,
+        row.recovery_targets(shard(us_origin(3))),
+        [(shard(us_origin(1)), Seq(6)), (shard(us_origin(2)), Seq(4))]
+    );
+    let without_node_reports =
+        vec![past_incarnation(us_origin(1), 5, &[]), past_incarnation(us_origin(2), 4, &[])];
+    let row = restore_region(&mut catalog.clone(), 2, &[5], without_node_reports).unwrap();
+    assert_eq!(
+        row.recovery_targets(shard(us_origin(3)))[0].1,
         Seq(6),
         "node 1 omitted the shard from this report, but still stores it"
     );
     restored_twice.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
     let row = restored_twice.region(RegionId(1)).unwrap();
-    let remaining = [(shard(us(1)), Seq(5)), (shard(us(2)), Seq(4))];
+    let remaining_targets = [(shard(us_origin(1)), Seq(5)), (shard(us_origin(2)), Seq(4))];
     assert_eq!(
-        row.recovery_targets(shard(us(3))),
-        remaining,
+        row.recovery_targets(shard(us_origin(3))),
+        remaining_targets,
         "what a removed node alone held is waited for no more"
     );
-    assert_eq!((row.past_shard_holders().get(&shard(us(1))), row.past_shard_holders().len()), (None, 16));
+    assert_eq!(
+        (row.past_shard_holders().get(&shard(us_origin(1))), row.past_shard_holders().len()),
+        (None, 16)
+    );
     let mut restored_twice = catalog.clone();
     let row = restore_region(
         &mut restored_twice,
         2,
         &[1],
-        vec![past_incarnation(us(1), 7, &[(6, 7)]), past_incarnation(us(2), 4, &[])],
+        vec![past_incarnation(us_origin(1), 7, &[(6, 7)]), past_incarnation(us_origin(2), 4, &[])],
     )
     .unwrap();
     assert_eq!(
-        row.recovery_targets(shard(us(3))),
-        [(shard(us(1)), Seq(7)), (shard(us(2)), Seq(4))],
+        row.recovery_targets(shard(us_origin(3))),
+        [(shard(us_origin(1)), Seq(7)), (shard(us_origin(2)), Seq(4))],
         "less is left by now"
     );
-    assert_eq!(row.past_shard_holders().get(&shard(us(1))), Some(&BTreeMap::from([(NodeId(6), Seq(7))])));
-    for invalid in [us(3), Origin { region: RegionId(2), ..us(1) }, Origin { region: RegionId(9), ..us(1) }] {
-        let rejected = restore_region(&mut catalog.clone(), 2, &[5], vec![past_incarnation(invalid, 4, &[])]);
-        assert_eq!(rejected.unwrap_err().code, CatalogErrorCode::Malformed, "{invalid} is not over");
+    assert_eq!(
+        row.past_shard_holders().get(&shard(us_origin(1))),
+        Some(&BTreeMap::from([(NodeId(6), Seq(7))]))
+    );
+    for invalid in [
+        us_origin(3),
+        Origin { region: RegionId(2), ..us_origin(1) },
+        Origin { region: RegionId(9), ..us_origin(1) },
+    ] {
+        let rejection_code =
+            restore_region(&mut catalog.clone(), 2, &[5], vec![past_incarnation(invalid, 4, &[])]);
+        assert_eq!(rejection_code.unwrap_err().code, CatalogErrorCode::Malformed, "{invalid} is not over");
     }
 }
 

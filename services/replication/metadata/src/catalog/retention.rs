@@ -29,11 +29,12 @@ pub struct RetentionPolicy {
 
 impl Catalog {
     /// Whether no stream was trimmed between the `previous` catalog version and this version.
-    pub fn has_same_trims(&self, previous: &Self) -> bool {
+    pub fn has_same_trim_cursors(&self, previous: &Self) -> bool {
         self.trim_cursors.ptr_eq(&previous.trim_cursors)
     }
 
-    /// Returns the offset that a lane was trimmed to. Retention may have deleted more.
+    /// Returns the offset before which a lane was explicitly trimmed. Age or size limits may have deleted later events
+    /// too.
     pub fn trimmed_before(&self, lane: Lane) -> Offset {
         self.trim_cursors
             .get(&lane.stream)
@@ -71,50 +72,51 @@ impl Catalog {
     fn deletable_before(&self, deletion: &StreamDeletion) -> Cursor {
         let stream = deletion.stream.id;
         let origins = self.regions().flat_map(|region| region.origins());
-        let mut cutoff = Cursor::start(stream);
+        let mut deletable_cursor = Cursor::start(stream);
         for origin in origins {
             for partition in (0..deletion.stream.settings.partitions).map(Partition) {
                 let first_stray_offset = deletion.first_stray_offset(Lane { stream, partition, origin });
-                cutoff.set(origin, partition, first_stray_offset.unwrap_or(Offset(u64::MAX)));
+                deletable_cursor.set(origin, partition, first_stray_offset.unwrap_or(Offset(u64::MAX)));
             }
         }
-        cutoff
+        deletable_cursor
     }
 
-    /// The HLC of a lane's newest trimmed event, if the trim left older events in another lane.
+    /// Returns the HLC timestamp of a lane's newest trimmed event. It is recorded only if the trim left older events in
+    /// another lane.
     pub fn trim_time(&self, lane: Lane) -> Option<Hlc> {
         self.trim_times.get(&lane.stream)?.hlc_by_lane.get(&lane).copied()
     }
 
-    pub(super) fn record_trim_times(&mut self, mut times: TrimTimes) -> Reply {
-        let stream = self.require_user_stream(times.stream)?.id;
+    pub(super) fn record_trim_times(&mut self, mut trim_times: TrimTimes) -> Reply {
+        let stream = self.require_user_stream(trim_times.stream)?.id;
         for (lane, existing) in
             self.trim_times.get(&stream).into_iter().flat_map(|existing| &existing.hlc_by_lane)
         {
-            let hlc = times.hlc_by_lane.entry(*lane).or_insert(*existing);
+            let hlc = trim_times.hlc_by_lane.entry(*lane).or_insert(*existing);
             *hlc = (*hlc).max(*existing);
         }
-        self.trim_times.insert_mut(stream, Arc::new(times));
+        self.trim_times.insert_mut(stream, Arc::new(trim_times));
         Ok(Outcome::StreamTrimmed(stream))
     }
 
     /// Advances a stream's trim cursor. The cursor never moves back.
     pub(super) fn trim_stream(&mut self, cutoff: &Cursor) -> Reply {
         let stream = self.require_user_stream(cutoff.stream)?;
-        let mut trimmed = self
+        let mut trim_cursor = self
             .trim_cursors
             .get(&stream.id)
             .map_or_else(|| Cursor::start(stream.id), |existing| Cursor::clone(existing));
         for (lane, next_offset) in cutoff.lanes() {
             let origin_region = self.region(lane.origin.region);
-            let is_known =
+            let is_known_origin =
                 origin_region.is_some_and(|region| region.origins().any(|origin| origin == lane.origin));
-            if !is_known || lane.partition.0 >= stream.settings.partitions {
+            if !is_known_origin || lane.partition.0 >= stream.settings.partitions {
                 return Err(malformed(format!("stream {} has no lane {lane}", stream.name)));
             }
-            trimmed.advance(lane.origin, lane.partition, next_offset);
+            trim_cursor.advance(lane.origin, lane.partition, next_offset);
         }
-        self.trim_cursors.insert_mut(stream.id, Arc::new(trimmed));
+        self.trim_cursors.insert_mut(stream.id, Arc::new(trim_cursor));
         Ok(Outcome::StreamTrimmed(stream.id))
     }
 }

@@ -6,7 +6,7 @@ use crate::catalog::FeatureLevel;
 const US: RegionId = RegionId(1);
 const EU: RegionId = RegionId(2);
 
-fn cursor(stream: u64, lanes: &[(RegionId, u32, u64)]) -> Cursor {
+fn build_cursor(stream: u64, lanes: &[(RegionId, u32, u64)]) -> Cursor {
     let mut cursor = Cursor::start(StreamId(stream));
     for (region, partition, next_offset) in lanes {
         cursor.set(Origin::first(*region), Partition(*partition), Offset(*next_offset));
@@ -34,25 +34,29 @@ fn update_stream_change(settings: StreamSettings) -> Change {
 fn region_retention_overrides_stream_retention() {
     let mut catalog = bootstrapped_catalog();
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
-    let limits = |catalog: &Catalog, region| {
+    let retention_limits_in = |catalog: &Catalog, region| {
         let policy = catalog.retention_policy(StreamId(1), region);
         assert!(!policy.deleted && policy.trim_cursor.is_none());
         (policy.max_age.map(|age| age.as_millis()), policy.max_bytes_per_lane)
     };
-    assert_eq!(limits(&catalog, EU), (None, None), "for ever");
+    assert_eq!(retention_limits_in(&catalog, EU), (None, None), "for ever");
     let region_override = RegionRetention { retention_ms: Some(1_000), retention_bytes: None };
     catalog
         .apply(command_at(2, update_stream_change(settings_with_retention(&[("eu", region_override)]))))
         .unwrap();
     assert_eq!(
-        (limits(&catalog, US), limits(&catalog, EU)),
+        (retention_limits_in(&catalog, US), retention_limits_in(&catalog, EU)),
         ((Some(7_000), Some(10)), (Some(1_000), Some(10)))
     );
-    let unlimited = RegionRetention { retention_ms: Some(u64::MAX), retention_bytes: Some(u64::MAX) };
+    let unlimited_retention =
+        RegionRetention { retention_ms: Some(u64::MAX), retention_bytes: Some(u64::MAX) };
     catalog
-        .apply(command_at(3, update_stream_change(settings_with_retention(&[("eu", unlimited)]))))
+        .apply(command_at(3, update_stream_change(settings_with_retention(&[("eu", unlimited_retention)]))))
         .unwrap();
-    assert_eq!((limits(&catalog, US), limits(&catalog, EU)), ((Some(7_000), Some(10)), (None, None)));
+    assert_eq!(
+        (retention_limits_in(&catalog, US), retention_limits_in(&catalog, EU)),
+        ((Some(7_000), Some(10)), (None, None))
+    );
     assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
     assert_eq!(
         error_code(catalog.apply(command_at(
@@ -73,21 +77,21 @@ fn trim_applies_to_all_regions_and_only_advances() {
     let mut catalog = bootstrapped_catalog();
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
     for before in [&[(US, 0, 5), (EU, 1, 7)][..], &[(US, 0, 3), (EU, 1, 9)]] {
-        let trimmed = catalog.apply(command_at(2, Change::TrimStream(cursor(1, before))));
-        assert_eq!(trimmed, Ok(Outcome::StreamTrimmed(StreamId(1))));
+        let trim_reply = catalog.apply(command_at(2, Change::TrimStream(build_cursor(1, before))));
+        assert_eq!(trim_reply, Ok(Outcome::StreamTrimmed(StreamId(1))));
     }
-    let expected = Some(cursor(1, &[(US, 0, 5), (EU, 1, 9)]));
+    let expected_cursor = Some(build_cursor(1, &[(US, 0, 5), (EU, 1, 9)]));
     catalog = Catalog::restore(&catalog.snapshot()).unwrap();
-    assert_eq!(catalog.retention_policy(StreamId(1), US).trim_cursor, expected);
-    for (lane, before) in expected.iter().flat_map(|trimmed| trimmed.lanes()) {
+    assert_eq!(catalog.retention_policy(StreamId(1), US).trim_cursor, expected_cursor);
+    for (lane, before) in expected_cursor.iter().flat_map(|trim_reply| trim_reply.lanes()) {
         assert_eq!(catalog.trimmed_before(lane), before);
     }
-    assert_eq!(catalog.retention_policy(StreamId(1), EU).trim_cursor, expected);
+    assert_eq!(catalog.retention_policy(StreamId(1), EU).trim_cursor, expected_cursor);
     let before = catalog.clone();
     for (lanes, expected_code) in [
-        (cursor(1, &[(US, 2, 1)]), CatalogErrorCode::Malformed),
-        (cursor(1, &[(RegionId(9), 0, 1)]), CatalogErrorCode::Malformed),
-        (cursor(2, &[]), CatalogErrorCode::StreamNotFound),
+        (build_cursor(1, &[(US, 2, 1)]), CatalogErrorCode::Malformed),
+        (build_cursor(1, &[(RegionId(9), 0, 1)]), CatalogErrorCode::Malformed),
+        (build_cursor(2, &[]), CatalogErrorCode::StreamNotFound),
     ] {
         assert_eq!(error_code(catalog.apply(command_at(3, Change::TrimStream(lanes)))), expected_code);
     }
@@ -96,17 +100,17 @@ fn trim_applies_to_all_regions_and_only_advances() {
     assert!(catalog.trim_cursors.is_empty());
 }
 
-/// Node 2 of region 2 is partitioned when the stream is deleted.
+/// A network partition isolates node 2, in region 2, while the stream is deleted.
 #[test]
 fn deleted_stream_retains_only_unresolved_events() {
     let mut catalog = bootstrapped_catalog();
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
     catalog.apply(command_at(2, Change::DeleteStream(StreamId(1)))).unwrap();
-    let settle = |catalog: &mut Catalog, acked_nodes: &[u32], resolved_before: Cursor| {
+    let settle_deletion = |catalog: &mut Catalog, acked_nodes: &[u32], resolved_before: Cursor| {
         let acked_nodes = acked_nodes.iter().copied().map(NodeId).collect();
-        let settle =
+        let settle_deletion =
             SettleDeletion { stream: StreamId(1), acked_nodes, resolved_before: Some(resolved_before) };
-        catalog.apply(command_at(3, Change::SettleDeletion(settle))).unwrap();
+        catalog.apply(command_at(3, Change::SettleDeletion(settle_deletion))).unwrap();
     };
     let next_offset = |catalog: &Catalog, region, partition| {
         let policy = catalog.retention_policy(StreamId(1), US);
@@ -118,10 +122,10 @@ fn deleted_stream_retains_only_unresolved_events() {
         (0, 0),
         "no node has acknowledged the deletion"
     );
-    settle(&mut catalog, &[1], cursor(1, &[(EU, 0, 30)]));
+    settle_deletion(&mut catalog, &[1], build_cursor(1, &[(EU, 0, 30)]));
     assert_eq!((next_offset(&catalog, US, 0), next_offset(&catalog, US, 1)), (u64::MAX, u64::MAX));
     assert_eq!((next_offset(&catalog, EU, 0), next_offset(&catalog, EU, 1)), (30, 0));
-    settle(&mut catalog, &[2], cursor(1, &[]));
+    settle_deletion(&mut catalog, &[2], build_cursor(1, &[]));
     assert_eq!(
         catalog.retention_policy(StreamId(1), EU),
         RetentionPolicy { deleted: true, ..RetentionPolicy::default() }
@@ -135,12 +139,14 @@ fn retains_all_events_below_retention_feature_level() {
     catalog.apply(command_at(1, create_stream_change("gone", 2))).unwrap();
     catalog.apply(command_at(1, Change::DeleteStream(StreamId(2)))).unwrap();
     let acked_nodes = vec![NodeId(1), NodeId(2)];
-    let settle = SettleDeletion { stream: StreamId(2), acked_nodes, resolved_before: None };
-    catalog.apply(command_at(1, Change::SettleDeletion(settle))).unwrap();
+    let settle_deletion = SettleDeletion { stream: StreamId(2), acked_nodes, resolved_before: None };
+    catalog.apply(command_at(1, Change::SettleDeletion(settle_deletion))).unwrap();
     assert!(catalog.retention_policy(StreamId(2), US).deleted);
     catalog.feature_level = FeatureLevel::Retention.number() - 1;
     assert_eq!(catalog.retention_policy(StreamId(2), US), RetentionPolicy::default());
-    for change in [update_stream_change(settings_with_retention(&[])), Change::TrimStream(cursor(1, &[]))] {
+    for change in
+        [update_stream_change(settings_with_retention(&[])), Change::TrimStream(build_cursor(1, &[]))]
+    {
         assert_eq!(error_code(catalog.apply(command_at(2, change))), CatalogErrorCode::FeatureLevel);
     }
     catalog.apply(command_at(2, update_stream_change(settings(3)))).unwrap();

@@ -21,7 +21,7 @@ pub struct RegionRow {
     pub incarnation: Incarnation,
     /// Number of shards in each incarnation.
     pub shard_count: u16,
-    /// The nodes that bootstrap this incarnation's placement. Empty if they are the genesis nodes.
+    /// The nodes that bootstrap this incarnation's placement. Empty if the cluster's original founders do so.
     pub founders: Vec<NodeId>,
     /// Surviving data of past incarnations, as of this region's last restore.
     pub past_incarnations: Vec<PastIncarnation>,
@@ -52,21 +52,21 @@ impl RegionRow {
         (1..=self.incarnation.0).map(move |no| Origin { region, incarnation: Incarnation(no) })
     }
 
-    /// Returns the same shard of each earlier incarnation, with the seq that this region must recover before it accepts
-    /// publishes. Empty if there is nothing to wait for.
+    /// For each earlier incarnation, returns the shard with the same number and the seq up to which the region must
+    /// recover it before `shard` accepts publishes. Empty if there is nothing to recover.
     pub fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
-        // Filtering by the shard's origin stays correct if the region was restored again and the caller does not know
-        // yet.
+        // Compare with the shard's origin rather than the region's, because the region may have been restored again
+        // without the caller knowing.
         let earlier_incarnations =
             self.past_incarnations.iter().filter(|past| past.origin.is_past(shard.origin));
-        let target = |past: &PastIncarnation| {
+        let to_recovery_target = |past: &PastIncarnation| {
             Some((ShardId { origin: past.origin, ..shard }, past.highest_seq(shard.no.0)?))
         };
-        earlier_incarnations.filter_map(target).collect()
+        earlier_incarnations.filter_map(to_recovery_target).collect()
     }
 
-    /// Returns, for each shard of a past incarnation, the nodes of this region that stored some of it at the restore,
-    /// with their highest seqs.
+    /// Maps each shard of a past incarnation to the local nodes that stored frames of it when the region was restored,
+    /// with each node's highest seq.
     pub fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let mut holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>> = BTreeMap::new();
         for past in &self.past_incarnations {
@@ -107,8 +107,8 @@ pub struct NodeRow {
 }
 
 impl NodeRow {
-    /// Whether the node's release knows `level`.
-    pub fn supports(&self, level: FeatureLevel) -> bool {
+    /// Whether the node's build supports the feature level `level`.
+    pub fn supports_level(&self, level: FeatureLevel) -> bool {
         self.max_feature_level >= level.number()
     }
 }
@@ -188,7 +188,7 @@ impl StreamSettings {
     /// Describes how these settings differ from `requested`, such as `partitions 3, not 4`. Empty if they are equal.
     pub(super) fn describe_differences(&self, requested: &Self) -> String {
         let mut differences = Vec::new();
-        let mut compare = |field: &str, actual: String, requested: String| {
+        let mut record_difference = |field: &str, actual: String, requested: String| {
             if actual != requested {
                 differences.push(format!("{field} {actual}, not {requested}"));
             }
@@ -196,14 +196,18 @@ impl StreamSettings {
         let format_limit = |format_limit: Option<u64>| {
             format_limit.map_or_else(|| "none".to_owned(), |format_limit| format_limit.to_string())
         };
-        compare("partitions", self.partitions.to_string(), requested.partitions.to_string());
-        compare("retention_ms", format_limit(self.retention_ms), format_limit(requested.retention_ms));
-        compare(
+        record_difference("partitions", self.partitions.to_string(), requested.partitions.to_string());
+        record_difference(
+            "retention_ms",
+            format_limit(self.retention_ms),
+            format_limit(requested.retention_ms),
+        );
+        record_difference(
             "retention_bytes",
             format_limit(self.retention_bytes),
             format_limit(requested.retention_bytes),
         );
-        compare("labels", format!("{:?}", self.labels), format!("{:?}", requested.labels));
+        record_difference("labels", format!("{:?}", self.labels), format!("{:?}", requested.labels));
         let regions = |settings: &Self| {
             let actual = settings.region_retention.iter().map(|(region, actual)| {
                 format!(
@@ -214,13 +218,17 @@ impl StreamSettings {
             });
             actual.collect::<Vec<_>>().join("; ")
         };
-        compare("min_regions", self.min_regions.to_string(), requested.min_regions.to_string());
-        compare(
+        record_difference("min_regions", self.min_regions.to_string(), requested.min_regions.to_string());
+        record_difference(
             "deletion_protection",
             self.deletion_protection.to_string(),
             requested.deletion_protection.to_string(),
         );
-        compare("region_retention", format!("{{{}}}", regions(self)), format!("{{{}}}", regions(requested)));
+        record_difference(
+            "region_retention",
+            format!("{{{}}}", regions(self)),
+            format!("{{{}}}", regions(requested)),
+        );
         differences.join(", ")
     }
 }
@@ -237,8 +245,8 @@ pub struct StreamRow {
     pub created_at: Timestamp,
     /// Starts at 1 and increases with each update.
     pub version: u64,
-    /// The stream's most recent earlier partition counts, ascending. Used to find the partition that a retried event
-    /// was first published to.
+    /// The stream's last few partition counts before the current one, ascending. Used to find the partition to which a
+    /// retried event was first published.
     pub past_partition_counts: Vec<u32>,
 }
 
@@ -251,15 +259,17 @@ pub struct StreamDeletion {
     pub deleted_at: Timestamp,
     /// Nodes that may have accepted events for the stream since its deletion, with their regions.
     pub pending_nodes: BTreeMap<NodeId, RegionId>,
-    /// Events before this cursor were discarded or republished. Covers only the lanes of regions in `pending_nodes`.
+    /// Events published after the deletion have been discarded or republished up to this cursor. Covers only the lanes
+    /// of regions in `pending_nodes`.
     pub resolved_before: Cursor,
 }
 
 impl StreamDeletion {
     /// Returns the offset from which `lane` may hold events published after the deletion. `None` if it holds none.
     pub fn first_stray_offset(&self, lane: Lane) -> Option<Offset> {
-        let is_affected = lane.stream == self.stream.id && self.may_have_stray_events(lane.origin.region);
-        is_affected.then(|| self.resolved_before.next(lane.origin, lane.partition))
+        let may_have_late_events =
+            lane.stream == self.stream.id && self.may_have_stray_events(lane.origin.region);
+        may_have_late_events.then(|| self.resolved_before.next(lane.origin, lane.partition))
     }
 
     /// Whether `region` may hold events published after the deletion.

@@ -29,7 +29,7 @@ impl ShareGroups {
         }
         let groups = self.0.get_mut(&tenant).expect("the entry was just inserted");
         let has_settings = settings.lease_ms > 0 || settings.max_tries > 0;
-        let changed = groups.remove(&settings.group).as_ref() != has_settings.then_some(&settings);
+        let settings_changed = groups.remove(&settings.group).as_ref() != has_settings.then_some(&settings);
         if has_settings {
             if groups.len() >= MAX_GROUPS_PER_TENANT {
                 return Err(malformed(format!(
@@ -43,7 +43,7 @@ impl ShareGroups {
         if groups.is_empty() {
             self.remove_tenant(tenant);
         }
-        Ok(changed)
+        Ok(settings_changed)
     }
 
     pub(super) fn remove_tenant(&mut self, tenant: TenantId) {
@@ -51,14 +51,15 @@ impl ShareGroups {
     }
 
     pub(super) fn to_wire(&self) -> Vec<v1::CatalogShareGroup> {
-        let rows = self
+        let settings_by_tenant = self
             .0
             .iter()
             .flat_map(|(tenant, groups)| groups.values().map(move |settings| (tenant.0, settings)));
-        rows.map(|(tenant_id, settings)| v1::CatalogShareGroup {
-            tenant_id,
-            settings: Some(settings.clone()),
-        })
-        .collect()
+        settings_by_tenant
+            .map(|(tenant_id, settings)| v1::CatalogShareGroup {
+                tenant_id,
+                settings: Some(settings.clone()),
+            })
+            .collect()
     }
 }

@@ -25,7 +25,7 @@ const SNAPSHOT_LAYOUT_VERSION: u32 = 1;
 impl Catalog {
     /// Encodes the catalog. Equal states produce equal bytes, because lists and maps are sorted by key.
     pub fn to_bytes(&self) -> Bytes {
-        let mut state = v1::CatalogState {
+        let mut wire_state = v1::CatalogState {
             version: SNAPSHOT_LAYOUT_VERSION,
             cluster_uuid: self.cluster().map_or_else(String::new, |cluster| cluster.to_string()),
             founded_at_ms: self.bootstrap_info.map_or(0, |bootstrap| bootstrap.bootstrapped_at.0),
@@ -54,13 +54,13 @@ impl Catalog {
                 .map(|(number, event)| v1::CatalogAuditEvent { number: *number, event: event.clone() })
                 .collect(),
             trimmed: self.trim_cursors.values().map(|trim_cursor| trim_cursor.to_bytes().into()).collect(),
-            trim_times: self.trim_times.values().map(|times| times.as_ref().into()).collect(),
+            trim_times: self.trim_times.values().map(|trim_times| trim_times.as_ref().into()).collect(),
             share_groups: self.share_groups.to_wire(),
             billing: billing::to_snapshot(&self.billing),
             ..v1::CatalogState::default()
         };
-        access_wire::write_snapshot(&self.access, &mut state);
-        state.encode_to_vec().into()
+        access_wire::write_snapshot(&self.access, &mut wire_state);
+        wire_state.encode_to_vec().into()
     }
 
     /// The inverse of [`Catalog::to_bytes`].
@@ -78,7 +78,7 @@ impl Catalog {
                 state.version
             )));
         }
-        let to_unsupported = |error: CatalogError| damaged_error(&error.message);
+        let to_unsupported_error = |error: CatalogError| damaged_error(&error.message);
         let mut catalog = Self {
             feature_level: state.feature_level,
             revision: state.revision,
@@ -86,8 +86,8 @@ impl Catalog {
             next_tenant_id: state.next_tenant_id,
             ..Self::default()
         };
-        catalog.access = access_wire::read_snapshot(&mut state).map_err(to_unsupported)?;
-        catalog.billing = billing::from_snapshot(state.billing).map_err(to_unsupported)?;
+        catalog.access = access_wire::read_snapshot(&mut state).map_err(to_unsupported_error)?;
+        catalog.billing = billing::from_snapshot(state.billing).map_err(to_unsupported_error)?;
         if !state.cluster_uuid.is_empty() {
             let cluster =
                 Uuid::parse_str(&state.cluster_uuid).map_err(|_| damaged_error("invalid cluster UUID"))?;
@@ -97,11 +97,11 @@ impl Catalog {
             });
         }
         for region in state.regions {
-            let region = RegionRow::try_from(region).map_err(to_unsupported)?;
+            let region = RegionRow::try_from(region).map_err(to_unsupported_error)?;
             catalog.regions.insert_mut(region.id, Arc::new(region));
         }
         for node in state.nodes {
-            let node = NodeRow::try_from(node).map_err(to_unsupported)?;
+            let node = NodeRow::try_from(node).map_err(to_unsupported_error)?;
             catalog.nodes.insert_mut(node.id, Arc::new(node));
         }
         for removed_node in state.removed_nodes {
@@ -110,11 +110,11 @@ impl Catalog {
             catalog.removed_nodes.insert_mut(NodeId(removed_node.id), DiskUuid(disk));
         }
         for tenant in state.tenants {
-            let tenant = TenantRow::try_from(tenant).map_err(to_unsupported)?;
+            let tenant = TenantRow::try_from(tenant).map_err(to_unsupported_error)?;
             catalog.insert_tenant(tenant);
         }
         for stream in state.streams {
-            let stream = StreamRow::try_from(stream).map_err(to_unsupported)?;
+            let stream = StreamRow::try_from(stream).map_err(to_unsupported_error)?;
             let mut ids_by_name = catalog.stream_ids_by_name.get(&stream.tenant).cloned().unwrap_or_default();
             ids_by_name.insert_mut(stream.name.clone(), stream.id);
             catalog.stream_ids_by_name.insert_mut(stream.tenant, ids_by_name);
@@ -122,29 +122,32 @@ impl Catalog {
             catalog.streams.insert_mut(stream.id, Arc::new(stream));
         }
         for deletion in state.deletions {
-            let deletion = StreamDeletion::try_from(deletion).map_err(to_unsupported)?;
+            let deletion = StreamDeletion::try_from(deletion).map_err(to_unsupported_error)?;
             catalog.deletions.insert_mut(deletion.stream.id, Arc::new(deletion));
         }
         for trim_cursor in state.trimmed {
-            let trim_cursor = parse_cursor(&trim_cursor).map_err(to_unsupported)?;
+            let trim_cursor = parse_cursor(&trim_cursor).map_err(to_unsupported_error)?;
             catalog.trim_cursors.insert_mut(trim_cursor.stream, Arc::new(trim_cursor));
         }
-        for times in state.trim_times {
-            let times = super::trim_times::TrimTimes::try_from(times).map_err(to_unsupported)?;
-            catalog.trim_times.insert_mut(times.stream, Arc::new(times));
+        for trim_times in state.trim_times {
+            let trim_times =
+                super::trim_times::TrimTimes::try_from(trim_times).map_err(to_unsupported_error)?;
+            catalog.trim_times.insert_mut(trim_times.stream, Arc::new(trim_times));
         }
         for row in state.share_groups {
-            catalog.share_groups.put(row).map_err(to_unsupported)?;
+            catalog.share_groups.put(row).map_err(to_unsupported_error)?;
         }
         for audit_event in state.audit_waiting {
             catalog.pending_audit_events.insert_mut(audit_event.number, audit_event.event);
         }
         for recorded_reply in state.answered {
             let request_id: RequestId =
-                parse_request_id(&recorded_reply.request_id).map_err(to_unsupported)?;
-            let reply =
-                recorded_reply.reply.ok_or_else(|| damaged_error("the stored result of a recent request is missing"))?;
-            let outcome = reply_from_wire(reply).map_err(to_unsupported)?.map_err(to_unsupported)?;
+                parse_request_id(&recorded_reply.request_id).map_err(to_unsupported_error)?;
+            let reply = recorded_reply
+                .reply
+                .ok_or_else(|| damaged_error("the stored result of a recent request is missing"))?;
+            let outcome =
+                reply_from_wire(reply).map_err(to_unsupported_error)?.map_err(to_unsupported_error)?;
             catalog.recent_replies.push_back(Arc::new(RecordedReply { request_id, outcome }));
         }
         Ok(catalog)

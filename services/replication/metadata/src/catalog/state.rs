@@ -41,12 +41,12 @@ pub struct Catalog {
     pub(crate) access: Access,
     pub(crate) streams: RedBlackTreeMapSync<StreamId, Arc<StreamRow>>,
     pub(crate) deletions: RedBlackTreeMapSync<StreamId, Arc<StreamDeletion>>,
-    /// Trim cursor of each trimmed stream. Not part of the stream's row, because rows go into replies and a cursor can
-    /// be large.
+    /// Trim cursor of each trimmed stream. It is not in `StreamRow`, because replies include that struct and a cursor
+    /// can be large.
     pub(crate) trim_cursors: RedBlackTreeMapSync<StreamId, Arc<Cursor>>,
     pub(crate) trim_times: RedBlackTreeMapSync<StreamId, Arc<TrimTimes>>,
     pub(crate) stream_ids_by_name: RedBlackTreeMapSync<TenantId, RedBlackTreeMapSync<StreamName, StreamId>>,
-    /// Audit events that no region has published yet, by number.
+    /// Encoded audit events that no region has published yet, keyed by sequence number.
     pub(crate) pending_audit_events: RedBlackTreeMapSync<u64, Bytes>,
     pub(crate) billing: Billing,
     pub(crate) share_groups: ShareGroups,
@@ -148,8 +148,8 @@ impl Catalog {
         after: Option<&TenantName>,
     ) -> impl Iterator<Item = &'a Arc<TenantRow>> + use<'a> {
         let lower_bound = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.clone()));
-        let names = self.tenant_ids_by_name.range::<TenantName, _>((lower_bound, Bound::Unbounded));
-        names.filter_map(|(_, id)| self.tenants.get(id))
+        let tenant_ids = self.tenant_ids_by_name.range::<TenantName, _>((lower_bound, Bound::Unbounded));
+        tenant_ids.filter_map(|(_, id)| self.tenants.get(id))
     }
 
     pub fn access(&self) -> &Access {
@@ -209,14 +209,15 @@ impl Catalog {
     /// Iterates over the deleted streams that had the same name as `stream`, newest first. Only deletions that are
     /// still in `recent_replies` are found.
     pub fn deleted_predecessors(&self, stream: &StreamRow) -> impl Iterator<Item = StreamId> {
-        let deleted = self.recent_replies.iter().rev().filter_map(|recorded| match &recorded.outcome {
-            Outcome::StreamDeleted(deleted) => Some(deleted),
-            _ => None,
-        });
+        let deleted_stream =
+            self.recent_replies.iter().rev().filter_map(|recorded| match &recorded.outcome {
+                Outcome::StreamDeleted(deleted_stream) => Some(deleted_stream),
+                _ => None,
+            });
         let is_predecessor = |row: &&Arc<StreamRow>| {
             row.tenant == stream.tenant && row.name == stream.name && row.id < stream.id
         };
-        deleted.filter(is_predecessor).map(|row| row.id)
+        deleted_stream.filter(is_predecessor).map(|row| row.id)
     }
 
     /// Total number of partitions in the tenant's streams.

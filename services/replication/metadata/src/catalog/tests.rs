@@ -153,14 +153,14 @@ fn stream_lifecycle_never_reuses_ids() {
         panic!("not created");
     };
     assert_eq!((stream.id, stream.version, stream.created_at), (StreamId(1), 1, Timestamp(5)));
-    let repeated = catalog.apply(command_at(9, create_stream_change("orders", 4))).unwrap();
-    assert_eq!(repeated, Outcome::StreamCreated { stream: stream.clone(), created: false });
+    let repeated_create = catalog.apply(command_at(9, create_stream_change("orders", 4))).unwrap();
+    assert_eq!(repeated_create, Outcome::StreamCreated { stream: stream.clone(), created: false });
     assert_eq!(
         error_code(catalog.apply(command_at(9, create_stream_change("orders", 5)))),
         CatalogErrorCode::StreamExists
     );
 
-    let update = |partitions, expected_version| {
+    let build_update_change = |partitions, expected_version| {
         Change::UpdateStream(UpdateStream {
             id: StreamId(1),
             settings: settings(partitions),
@@ -168,23 +168,25 @@ fn stream_lifecycle_never_reuses_ids() {
         })
     };
     assert_eq!(
-        error_code(catalog.apply(command_at(9, update(3, None)))),
+        error_code(catalog.apply(command_at(9, build_update_change(3, None)))),
         CatalogErrorCode::BadPartitionCount
     );
     assert_eq!(
-        error_code(catalog.apply(command_at(9, update(8, Some(2))))),
+        error_code(catalog.apply(command_at(9, build_update_change(8, Some(2))))),
         CatalogErrorCode::VersionConflict
     );
-    let Ok(Outcome::StreamUpdated(updated)) = catalog.apply(command_at(9, update(8, Some(1)))) else {
+    let Ok(Outcome::StreamUpdated(updated)) = catalog.apply(command_at(9, build_update_change(8, Some(1))))
+    else {
         panic!("not updated");
     };
     assert_eq!((updated.version, updated.settings.partitions), (2, 8));
-    let Ok(Outcome::StreamUpdated(updated)) = catalog.apply(command_at(9, update(9, None))) else {
+    let Ok(Outcome::StreamUpdated(updated)) = catalog.apply(command_at(9, build_update_change(9, None)))
+    else {
         panic!("not updated");
     };
     assert_eq!(updated.past_partition_counts, [4, 8], "a retry's original may be where its key was then");
     for partitions in 10..50 {
-        catalog.apply(command_at(9, update(partitions, None))).unwrap();
+        catalog.apply(command_at(9, build_update_change(partitions, None))).unwrap();
     }
     let partition_history = &catalog.stream(StreamId(1)).expect("the stream exists").past_partition_counts;
     assert_eq!((partition_history.len(), partition_history.last()), (16, Some(&48)));
@@ -216,7 +218,7 @@ fn rejects_invalid_streams() {
             CatalogErrorCode::BadPartitionCount
         );
     }
-    let create_with = |settings: StreamSettings, tenant: u32| {
+    let build_create_change = |settings: StreamSettings, tenant: u32| {
         Change::CreateStream(CreateStream {
             tenant: TenantId(tenant),
             name: StreamName::new("a").unwrap(),
@@ -224,10 +226,11 @@ fn rejects_invalid_streams() {
         })
     };
     assert_eq!(
-        error_code(catalog.apply(command_at(1, create_with(settings(1), 7)))),
+        error_code(catalog.apply(command_at(1, build_create_change(settings(1), 7)))),
         CatalogErrorCode::TenantNotFound
     );
-    let labels = |labels: BTreeMap<String, String>| StreamSettings { labels, ..settings(1) };
+    let stream_labels =
+        |stream_labels: BTreeMap<String, String>| StreamSettings { labels: stream_labels, ..settings(1) };
     for invalid in [
         (0..65).map(|i| (format!("k{i}"), String::new())).collect(),
         [(String::new(), String::new())].into(),
@@ -235,7 +238,7 @@ fn rejects_invalid_streams() {
         [("k".to_owned(), "v".repeat(257))].into(),
     ] {
         assert_eq!(
-            error_code(catalog.apply(command_at(1, create_with(labels(invalid), 1)))),
+            error_code(catalog.apply(command_at(1, build_create_change(stream_labels(invalid), 1)))),
             CatalogErrorCode::Malformed
         );
     }
@@ -256,21 +259,24 @@ fn rejects_deleting_protected_stream() {
     else {
         panic!()
     };
-    let protect = |deletion_protection| {
+    let set_protection_command = |deletion_protection| {
         let settings = StreamSettings { deletion_protection, ..settings(1) };
         command_at(2, Change::UpdateStream(UpdateStream { id: stream.id, settings, expected_version: None }))
     };
-    catalog.apply(protect(true)).unwrap();
+    catalog.apply(set_protection_command(true)).unwrap();
     // Creating the stream again must still succeed, because applications do so at every start, unaware of the
     // protection.
-    let repeated = catalog.apply(command_at(3, create_stream_change("orders", 1)));
-    assert!(matches!(repeated, Ok(Outcome::StreamCreated { created: false, .. })), "{repeated:?}");
+    let repeated_create = catalog.apply(command_at(3, create_stream_change("orders", 1)));
+    assert!(
+        matches!(repeated_create, Ok(Outcome::StreamCreated { created: false, .. })),
+        "{repeated_create:?}"
+    );
     let mut catalog = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
     assert_eq!(
         error_code(catalog.apply(command_at(4, Change::DeleteStream(stream.id)))),
         CatalogErrorCode::StreamProtected
     );
-    catalog.apply(protect(false)).unwrap();
+    catalog.apply(set_protection_command(false)).unwrap();
     catalog.apply(command_at(5, Change::DeleteStream(stream.id))).unwrap();
 }
 
@@ -280,14 +286,14 @@ fn paginates_streams_by_name() {
     for name in ["b", "a", "d", "c"] {
         catalog.apply(command_at(1, create_stream_change(name, 1))).unwrap();
     }
-    let page = |after: Option<&str>| -> Vec<String> {
+    let list_names_after = |after: Option<&str>| -> Vec<String> {
         let after = after.map(|name| StreamName::new(name).unwrap());
         catalog.streams_of(TenantId::DEFAULT, after.as_ref()).map(|s| s.name.to_string()).collect()
     };
-    assert_eq!(page(None), ["a", "b", "c", "d"]);
-    assert_eq!(page(Some("b")), ["c", "d"]);
-    assert_eq!(page(Some("bb")), ["c", "d"]);
-    assert_eq!(page(Some("d")), Vec::<String>::new());
+    assert_eq!(list_names_after(None), ["a", "b", "c", "d"]);
+    assert_eq!(list_names_after(Some("b")), ["c", "d"]);
+    assert_eq!(list_names_after(Some("bb")), ["c", "d"]);
+    assert_eq!(list_names_after(Some("d")), Vec::<String>::new());
     assert_eq!(catalog.streams_of(TenantId(2), None).count(), 0);
 }
 
@@ -298,13 +304,13 @@ fn rejects_node_with_changed_disk_or_region() {
     readdressed_node.peer_address = "10.0.0.1:7000".into();
     catalog.apply(command_at(1, Change::RegisterNode(readdressed_node.clone()))).unwrap();
     assert_eq!(**catalog.node(NodeId(1)).unwrap(), readdressed_node);
-    let register =
+    let registration_error =
         |catalog: &mut Catalog, node| error_code(catalog.apply(command_at(1, Change::RegisterNode(node))));
-    assert_eq!(register(&mut catalog, node_row(1, 1, 0xEE)), CatalogErrorCode::NodeChanged);
-    assert_eq!(register(&mut catalog, node_row(1, 2, 0xD1)), CatalogErrorCode::NodeChanged);
-    assert_eq!(register(&mut catalog, node_row(3, 1, 0xD1)), CatalogErrorCode::NodeChanged);
-    assert_eq!(register(&mut catalog, node_row(3, 9, 0xD3)), CatalogErrorCode::RegionNotFound);
-    assert_eq!(register(&mut catalog, node_row(0, 1, 0xD3)), CatalogErrorCode::Malformed);
+    assert_eq!(registration_error(&mut catalog, node_row(1, 1, 0xEE)), CatalogErrorCode::NodeChanged);
+    assert_eq!(registration_error(&mut catalog, node_row(1, 2, 0xD1)), CatalogErrorCode::NodeChanged);
+    assert_eq!(registration_error(&mut catalog, node_row(3, 1, 0xD1)), CatalogErrorCode::NodeChanged);
+    assert_eq!(registration_error(&mut catalog, node_row(3, 9, 0xD3)), CatalogErrorCode::RegionNotFound);
+    assert_eq!(registration_error(&mut catalog, node_row(0, 1, 0xD3)), CatalogErrorCode::Malformed);
     catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3)))).unwrap();
     assert_eq!(catalog.disk_of(NodeId(3)), Some(DiskUuid(Uuid::from_u128(0xD3))));
     let was_added_later = |id| catalog.node(NodeId(id)).unwrap().added_after_genesis;
@@ -324,19 +330,19 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
         CatalogErrorCode::FeatureLevel,
         "nodes of this level are there"
     );
-    let unchanged = catalog.apply(command_at(1, Change::RaiseFeatureLevel(MAX_FEATURE_LEVEL)));
-    assert_eq!(unchanged, Ok(Outcome::FeatureLevelRaised(MAX_FEATURE_LEVEL)));
+    let same_level_reply = catalog.apply(command_at(1, Change::RaiseFeatureLevel(MAX_FEATURE_LEVEL)));
+    assert_eq!(same_level_reply, Ok(Outcome::FeatureLevelRaised(MAX_FEATURE_LEVEL)));
 
     for id in [1, 2] {
-        let upgraded = NodeRow {
+        let upgraded_node = NodeRow {
             max_feature_level: NEXT_FEATURE_LEVEL,
             ..node_row(id, id as u16, 0xD0 + u128::from(id))
         };
-        catalog.apply(command_at(1, Change::RegisterNode(upgraded))).unwrap();
+        catalog.apply(command_at(1, Change::RegisterNode(upgraded_node))).unwrap();
     }
     let catalog_before = catalog.clone();
-    let raised = catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL)));
-    assert_eq!(raised, Ok(Outcome::FeatureLevelRaised(NEXT_FEATURE_LEVEL)));
+    let raise_reply = catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL)));
+    assert_eq!(raise_reply, Ok(Outcome::FeatureLevelRaised(NEXT_FEATURE_LEVEL)));
     assert_eq!(
         error_code(catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3))))),
         CatalogErrorCode::FeatureLevel
@@ -344,8 +350,8 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
 
     // This build does not support `NEXT_FEATURE_LEVEL`, so applying the raise must fail.
     let mut old_catalog = catalog_before;
-    let raise = command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL)).to_bytes();
-    assert!(StateMachine::apply(&mut old_catalog, &raise).is_err());
+    let raise_command_bytes = command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL)).to_bytes();
+    assert!(StateMachine::apply(&mut old_catalog, &raise_command_bytes).is_err());
     assert!(Catalog::restore(&catalog.snapshot()).is_err());
 
     let mut low_level_catalog = bootstrapped_catalog();
@@ -375,8 +381,8 @@ fn rejects_id_and_disk_of_removed_node() {
         CatalogErrorCode::NodeNotFound
     );
     for repeated in 0..2 {
-        let removed = catalog.apply(command_at(repeated, Change::RemoveNode(NodeId(2))));
-        assert_eq!(removed, Ok(Outcome::NodeRemoved(NodeId(2))));
+        let remove_reply = catalog.apply(command_at(repeated, Change::RemoveNode(NodeId(2))));
+        assert_eq!(remove_reply, Ok(Outcome::NodeRemoved(NodeId(2))));
     }
     catalog = Catalog::restore(&catalog.snapshot()).unwrap();
     assert!(catalog.node(NodeId(2)).is_none() && catalog.is_removed(NodeId(2)));
@@ -403,18 +409,18 @@ fn rejects_duplicate_addresses() {
         (client, &new_node.client_address),
         (&new_node.peer_address, peer),
     ] {
-        let conflicting =
+        let conflicting_node =
             NodeRow { peer_address: peer.clone(), client_address: client.clone(), ..new_node.clone() };
         let catalog_before = catalog.clone();
         assert_eq!(
-            error_code(catalog.apply(command_at(1, Change::RegisterNode(conflicting)))),
+            error_code(catalog.apply(command_at(1, Change::RegisterNode(conflicting_node)))),
             CatalogErrorCode::AddressTaken
         );
         assert_eq!(catalog, catalog_before);
     }
-    let same_addresses = NodeRow { client_address: new_node.peer_address.clone(), ..new_node.clone() };
+    let same_address_node = NodeRow { client_address: new_node.peer_address.clone(), ..new_node.clone() };
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RegisterNode(same_addresses)))),
+        error_code(catalog.apply(command_at(1, Change::RegisterNode(same_address_node)))),
         CatalogErrorCode::Malformed
     );
     catalog.apply(command_at(1, Change::RegisterNode(new_node))).unwrap();
@@ -461,8 +467,9 @@ fn any_change() -> impl Strategy<Value = Change> {
             labels,
             region_retention: retention_ms
                 .map(|ms| {
-                    let regional = RegionRetention { retention_ms: Some(ms + 1), retention_bytes: None };
-                    (RegionName::new("eu").unwrap(), regional)
+                    let region_retention_override =
+                        RegionRetention { retention_ms: Some(ms + 1), retention_bytes: None };
+                    (RegionName::new("eu").unwrap(), region_retention_override)
                 })
                 .into_iter()
                 .collect(),
@@ -533,19 +540,19 @@ proptest! {
         let mut ids = BTreeSet::new();
         for (i, command) in commands.iter().enumerate() {
             let encoded_command = command.to_bytes();
-            let returning = meridian_wire::v1::CatalogCommand::decode(encoded_command.as_ref()).unwrap();
-            prop_assert_eq!(&Command::try_from(returning).unwrap(), command, "survives the log");
+            let decoded_command = meridian_wire::v1::CatalogCommand::decode(encoded_command.as_ref()).unwrap();
+            prop_assert_eq!(&Command::try_from(decoded_command).unwrap(), command, "survives the log");
             if i == snapshot_index {
                 snapshotted_catalog = Catalog::restore(&snapshotted_catalog.snapshot()).unwrap();
             }
-            let before = direct_catalog.clone();
+            let catalog_before = direct_catalog.clone();
             let reply = direct_catalog.apply(command.clone());
             let first_reply = StateMachine::apply(&mut encoded_catalog, &encoded_command).unwrap();
             prop_assert_eq!(&machine::reply_from_bytes(&first_reply).unwrap(), &reply, "survives the wire");
             prop_assert_eq!(&snapshotted_catalog.apply(command.clone()), &reply);
             match reply {
-                Err(_) => prop_assert_eq!(&before, &direct_catalog, "a refusal changes nothing"),
-                Ok(Outcome::StreamCreated { stream, created: true }) if before != direct_catalog => {
+                Err(_) => prop_assert_eq!(&catalog_before, &direct_catalog, "a refusal changes nothing"),
+                Ok(Outcome::StreamCreated { stream, created: true }) if catalog_before != direct_catalog => {
                     prop_assert!(ids.insert(stream.id), "an id given twice");
                 }
                 Ok(_) => {}
@@ -574,60 +581,72 @@ proptest! {
 #[test]
 fn node_replaces_one_other_node_of_its_region() {
     let mut catalog = bootstrapped_catalog();
-    let replacement = |id: u32, replaces: u32| {
+    let register_replacement = |id: u32, replaces: u32| {
         let row = node_row(id, 1, 0xD0 + u128::from(id));
         Change::RegisterNode(NodeRow { replaces: Some(NodeId(replaces)), ..row })
     };
     let rejection_code =
         |catalog: &mut Catalog, change| catalog.apply(command_at(9, change)).unwrap_err().code;
-    assert_eq!(rejection_code(&mut catalog, replacement(9, 9)), CatalogErrorCode::NodeNotFound, "itself");
     assert_eq!(
-        rejection_code(&mut catalog, replacement(9, 2)),
+        rejection_code(&mut catalog, register_replacement(9, 9)),
+        CatalogErrorCode::NodeNotFound,
+        "itself"
+    );
+    assert_eq!(
+        rejection_code(&mut catalog, register_replacement(9, 2)),
         CatalogErrorCode::NodeNotFound,
         "another region's"
     );
-    assert_eq!(rejection_code(&mut catalog, replacement(9, 77)), CatalogErrorCode::NodeNotFound);
-    catalog.apply(command_at(9, replacement(9, 1))).unwrap();
-    catalog.apply(command_at(9, replacement(9, 1))).unwrap();
+    assert_eq!(rejection_code(&mut catalog, register_replacement(9, 77)), CatalogErrorCode::NodeNotFound);
+    catalog.apply(command_at(9, register_replacement(9, 1))).unwrap();
+    catalog.apply(command_at(9, register_replacement(9, 1))).unwrap();
     assert_eq!(
-        rejection_code(&mut catalog, replacement(8, 1)),
+        rejection_code(&mut catalog, register_replacement(8, 1)),
         CatalogErrorCode::NodeChanged,
         "node 9 does already"
     );
-    let Change::RegisterNode(registered) = replacement(9, 1) else { unreachable!() };
-    catalog.apply(command_at(9, Change::RegisterNode(NodeRow { replaces: None, ..registered }))).unwrap();
+    let Change::RegisterNode(replacement_node) = register_replacement(9, 1) else { unreachable!() };
+    catalog
+        .apply(command_at(9, Change::RegisterNode(NodeRow { replaces: None, ..replacement_node })))
+        .unwrap();
     assert_eq!(catalog.node(NodeId(9)).unwrap().replaces, Some(NodeId(1)), "`replaces` is never cleared");
     catalog.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
-    catalog.apply(command_at(9, replacement(9, 1))).unwrap();
-    assert_eq!(rejection_code(&mut catalog, replacement(8, 1)), CatalogErrorCode::NodeRemoved);
+    catalog.apply(command_at(9, register_replacement(9, 1))).unwrap();
+    assert_eq!(rejection_code(&mut catalog, register_replacement(8, 1)), CatalogErrorCode::NodeRemoved);
 }
 
 #[test]
 fn share_group_settings_survive_a_snapshot_and_are_deleted_with_their_tenant() {
     let mut catalog = bootstrapped_catalog();
-    let put = |catalog: &mut Catalog, tenant_id, lease_ms| {
+    let put_group_settings = |catalog: &mut Catalog, tenant_id, lease_ms| {
         let settings =
             Some(meridian_wire::v1::ShareGroupSettings { group: "mails".into(), lease_ms, max_tries: 0 });
         let change = Change::PutShareGroup(meridian_wire::v1::CatalogShareGroup { tenant_id, settings });
         reply_from_bytes(&StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap()).unwrap()
     };
-    let leases = |catalog: &Catalog, tenant| -> Vec<u64> {
+    let stored_lease_ms = |catalog: &Catalog, tenant| -> Vec<u64> {
         catalog.share_groups().of_tenant(TenantId(tenant)).map(|settings| settings.lease_ms).collect()
     };
     catalog.feature_level = 12;
-    assert_eq!(error_code(put(&mut catalog, TenantId::DEFAULT.0, 1000)), CatalogErrorCode::FeatureLevel);
+    assert_eq!(
+        error_code(put_group_settings(&mut catalog, TenantId::DEFAULT.0, 1000)),
+        CatalogErrorCode::FeatureLevel
+    );
     catalog.feature_level = 13;
-    assert_eq!(error_code(put(&mut catalog, 77, 1000)), CatalogErrorCode::TenantNotFound);
+    assert_eq!(error_code(put_group_settings(&mut catalog, 77, 1000)), CatalogErrorCode::TenantNotFound);
 
     let name = TenantName::new("shop").unwrap();
     catalog.apply(command_at(5, Change::ChangeAccess(AccessChange::CreateTenant(name.clone())))).unwrap();
     let (shop, default) = (catalog.tenant_by_name(&name).unwrap().id.0, TenantId::DEFAULT.0);
-    put(&mut catalog, default, 1000).unwrap();
-    put(&mut catalog, shop, 2000).unwrap();
-    assert_eq!((leases(&catalog, default), leases(&catalog, shop)), (vec![1000], vec![2000]));
+    put_group_settings(&mut catalog, default, 1000).unwrap();
+    put_group_settings(&mut catalog, shop, 2000).unwrap();
+    assert_eq!(
+        (stored_lease_ms(&catalog, default), stored_lease_ms(&catalog, shop)),
+        (vec![1000], vec![2000])
+    );
     assert_eq!(Catalog::from_bytes(&catalog.to_bytes()).unwrap(), catalog);
 
-    put(&mut catalog, default, 0).unwrap();
+    put_group_settings(&mut catalog, default, 0).unwrap();
     catalog.apply(command_at(6, Change::ChangeAccess(AccessChange::DeleteTenant(name)))).unwrap();
     assert_eq!(catalog.share_groups, Default::default());
 }

@@ -1,5 +1,5 @@
-//! Records when the newest trimmed event of a lane was stored, so that readers can tell whether it superseded events of
-//! other lanes.
+//! Records the timestamp of each lane's newest trimmed event, so that readers can tell whether that event superseded
+//! events that remain in other lanes.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,18 @@ use super::error::{CatalogError, malformed};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrimTimes {
     pub stream: StreamId,
-    /// Only lanes whose trim left older events in another lane are listed.
+    /// HLC of each lane's newest trimmed event. A lane is listed only if the trim left older events in another lane.
     pub hlc_by_lane: BTreeMap<Lane, Hlc>,
 }
 
 impl From<&TrimTimes> for v1::CatalogTrimTimes {
-    fn from(times: &TrimTimes) -> Self {
-        let time =
+    fn from(trim_times: &TrimTimes) -> Self {
+        let to_wire_entry =
             |(lane, hlc): (&Lane, &Hlc)| v1::CatalogTrimTime { lane: Some((*lane).into()), hlc: hlc.0 };
-        Self { stream_id: times.stream.0, lanes: times.hlc_by_lane.iter().map(time).collect() }
+        Self {
+            stream_id: trim_times.stream.0,
+            lanes: trim_times.hlc_by_lane.iter().map(to_wire_entry).collect(),
+        }
     }
 }
 
@@ -28,11 +31,11 @@ impl TryFrom<v1::CatalogTrimTimes> for TrimTimes {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogTrimTimes) -> Result<Self, CatalogError> {
-        let mut times = Self { stream: StreamId(wire.stream_id), hlc_by_lane: BTreeMap::new() };
+        let mut trim_times = Self { stream: StreamId(wire.stream_id), hlc_by_lane: BTreeMap::new() };
         for time in wire.lanes {
             let lane = Lane::try_from(&time.lane.unwrap_or_default());
-            times.hlc_by_lane.insert(lane.map_err(|error| malformed(error.to_string()))?, Hlc(time.hlc));
+            trim_times.hlc_by_lane.insert(lane.map_err(|error| malformed(error.to_string()))?, Hlc(time.hlc));
         }
-        Ok(times)
+        Ok(trim_times)
     }
 }

@@ -20,11 +20,12 @@ pub struct Config {
     pub max_fence_retry_interval: Duration,
     /// Once a candidate is electable, how long to wait for the other live replicas, so that the preferred one can win.
     pub preferred_leader_wait: Duration,
-    /// How long an election waits for missing responses when an ineligible replica has a longer log than the candidate.
-    /// The extra frames are uncommitted, but one more response may allow a leader that keeps them.
+    /// How long an election waits for missing responses when a replica that cannot be elected has a longer log than the
+    /// candidate. The extra frames are uncommitted, but another response may make it possible to elect a leader that
+    /// has them.
     pub longer_log_wait: Duration,
-    /// How long the first election of a mirrored shard waits for all live replicas, because in a new replica set a
-    /// majority may be empty while one replica has the only copy.
+    /// How long a mirrored shard's first election waits for all live replicas. In a new replica set, most replicas may
+    /// be empty while one has the only copy of the data.
     pub first_leader_wait: Duration,
     /// A proposal with no outcome is retried after this long.
     pub propose_timeout: Duration,
@@ -49,11 +50,11 @@ pub struct Config {
     pub local_node: Option<NodeId>,
     /// The region's current origin. Shards of any other origin are mirrors. If `None`, no shard is treated as a mirror.
     pub home_origin: Option<Origin>,
-    /// For each shard of a past incarnation, the nodes that stored some of it at the restore, with their highest seqs.
-    /// These nodes may have the only copy.
+    /// Maps each shard of a past incarnation to the nodes that stored frames of it when the region was restored, with
+    /// each node's highest seq. These nodes may have the only copy.
     pub past_shard_holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>>,
-    /// How long a new driver waits for all nodes that store part of a past incarnation's shard. A node with more data
-    /// than any live node is awaited until it returns or is removed.
+    /// How long a new driver waits for the nodes that store frames of a past incarnation's shard. The timeout does not
+    /// apply to a node that has more frames than every live node.
     pub past_holders_timeout: Duration,
 }
 

@@ -7,7 +7,7 @@ use meridian_types::{Boot, Incarnation, LeaderEpoch, NodeId, Origin, Seq, ShardI
 
 use super::config::{Config, has_elapsed};
 use super::effect::Effect;
-use super::election::{ElectionRound, Eligibility, Promise};
+use super::election::{ElectionRound, EpochPromise, LeaderEligibility};
 use super::input::{FenceOutcome, FenceResponse, Heartbeat, Input};
 use super::liveness::Liveness;
 use super::rank::{Ranking, rank};
@@ -19,7 +19,7 @@ use crate::placement::{Placement, PlacementChange, ShardRow};
 ///
 /// Timestamps are milliseconds on a monotonic clock with any origin, not wall-clock time.
 #[derive(Debug)]
-pub struct Driver {
+pub struct PlacementDriver {
     pub(super) config: Config,
     pub(super) liveness: Liveness,
     trackers: BTreeMap<ShardId, ShardTracker>,
@@ -29,8 +29,8 @@ pub struct Driver {
     proposal_failed_at: Option<Timestamp>,
 }
 
-impl Driver {
-    /// Creates a driver that has received no heartbeats. See [`Driver::seed_heartbeat`].
+impl PlacementDriver {
+    /// Creates a driver that has received no heartbeats. See [`PlacementDriver::seed_heartbeat`].
     pub fn new(config: Config, now: Timestamp) -> Self {
         let liveness = Liveness::new(&config, now);
         Self {
@@ -43,8 +43,8 @@ impl Driver {
         }
     }
 
-    /// Records a heartbeat received before the driver was created, so that the timeout of a node that died earlier does
-    /// not start over.
+    /// Records a heartbeat received before the driver was created, so that an already dead node does not get a fresh
+    /// timeout.
     pub fn seed_heartbeat(&mut self, heartbeat: Heartbeat, timestamp: Timestamp) {
         self.liveness.record_heartbeat(heartbeat, timestamp);
     }
@@ -64,7 +64,7 @@ impl Driver {
         for (shard, tracker) in &mut trackers {
             tracker.clear_finished_proposal(state.shard(*shard), &self.config, now);
         }
-        plan.changing_shards = count_changing_shards(state, &trackers);
+        plan.changing_shard_count = count_changing_shards(state, &trackers);
         for (shard, row) in state.shards() {
             let tracker = trackers.entry(shard).or_default();
             let ctx = ShardContext { state, shard, row, now };
@@ -100,9 +100,9 @@ impl Driver {
                 }
             }
             Input::Fenced { node, boot, responses } => {
-                let known_boot = self.liveness.boot(node);
+                let known_boot_number = self.liveness.boot_number(node);
                 if state.node(node).is_some() && self.liveness.record_boot(node, boot) {
-                    if known_boot != Boot(0) && known_boot < boot {
+                    if known_boot_number != Boot(0) && known_boot_number < boot {
                         self.returned_nodes.insert(node);
                     }
                     self.record_node_boot(node, boot);
@@ -127,17 +127,18 @@ impl Driver {
         }
     }
 
-    /// Records a fence response. Responses for any epoch but the latest are stale and ignored.
+    /// Records a replica's response to a request to promise an epoch. Responses for any epoch but the latest are
+    /// ignored.
     fn on_fence_response(&mut self, node: NodeId, boot: Boot, response: FenceResponse) {
-        let round =
+        let election =
             self.trackers.get_mut(&response.shard).and_then(|tracker| tracker.election_round.as_mut());
-        let Some(round) = round.filter(|round| round.epoch == response.epoch) else { return };
+        let Some(election) = election.filter(|election| election.epoch == response.epoch) else { return };
         match response.outcome {
-            FenceOutcome::Promised { end: log_end, unsure_from } => {
-                round.record_promise(node, Promise { boot, log_end, unsure_from });
+            FenceOutcome::Promised { log_end, damaged_from_seq } => {
+                election.record_promise(node, EpochPromise { boot, log_end, damaged_from_seq });
             }
-            FenceOutcome::Rejected { promised } if promised >= round.epoch => {
-                round.higher_promise = round.higher_promise.max(Some(promised));
+            FenceOutcome::Rejected { promised_epoch } if promised_epoch >= election.epoch => {
+                election.higher_promise = election.higher_promise.max(Some(promised_epoch));
             }
             FenceOutcome::Rejected { .. } => {}
         }
@@ -150,53 +151,53 @@ impl Driver {
         StepPlan::new(self.proposal_failed_at.is_some())
     }
 
-    /// Fences the voters and elects a leader once their responses allow it. An epoch started by an earlier driver is
-    /// continued, and slow responses never start a new one.
+    /// Asks the replicas to promise the latest epoch, and elects a leader once their responses allow it. Continues an
+    /// epoch that an earlier driver started, and never starts a new epoch because responses are slow.
     fn run_election(&mut self, ctx: ShardContext<'_>, tracker: &mut ShardTracker, plan: &mut StepPlan) {
         let ShardContext { state, shard, row, now } = ctx;
         tracker.announcement = None;
         tracker.not_leading_since = None;
         if row.latest_epoch == LeaderEpoch(0) {
-            // Start above every epoch promised in past incarnations, because a replica with such a promise follows no
-            // lower epoch.
+            // Start above every epoch of the region's past incarnations, because a replica that promised such an epoch
+            // rejects leaders of lower ones.
             let min_epoch_exclusive = self.config.home_origin.map_or(row.latest_epoch, Origin::epochs_after);
             self.begin_epoch(ctx, min_epoch_exclusive, tracker, plan);
             return;
         }
-        let mut round = tracker
+        let mut election = tracker
             .election_round
             .take()
-            .filter(|round| round.epoch == row.latest_epoch)
+            .filter(|election| election.epoch == row.latest_epoch)
             .unwrap_or(ElectionRound::new(row.latest_epoch));
-        if let Some(promised) = round.higher_promise {
+        if let Some(promised) = election.higher_promise {
             self.begin_epoch(ctx, promised, tracker, plan);
-            tracker.election_round = Some(round);
+            tracker.election_round = Some(election);
             return;
         }
         for node in row.voters() {
             if self.returned_nodes.contains(&node) {
-                round.reset_backoff(node);
+                election.reset_backoff(node);
             }
-            if round.poll_fence(node, &self.config, now) {
+            if election.poll_fence(node, &self.config, now) {
                 plan.fence(node, shard, row.latest_epoch);
             }
         }
         let avoided_node = tracker.failed_leader.map(|(_, node)| node);
-        let eligibility = |node| Eligibility {
+        let eligibility = |node| LeaderEligibility {
             is_live: self.is_live(state, node, now),
             is_preferred: self.is_preferred_leader(state, node),
             failed_to_lead: avoided_node == Some(node),
         };
-        if let Some((node, boot)) = round.choose_winner(shard, row, eligibility, &self.config, now) {
+        if let Some((node, boot)) = election.choose_winner(shard, row, eligibility, &self.config, now) {
             plan.propose(
                 tracker,
                 Some(row),
                 now,
                 PlacementChange::Elect { shard, epoch: row.latest_epoch, node, boot },
             );
-        } else if round.needs_revert(row, |node| self.is_live(state, node, now)) {
-            // Revert the replica set change, so that a premature change does not leave the shard leaderless
-            // permanently.
+        } else if election.needs_revert(row, |node| self.is_live(state, node, now)) {
+            // Revert the replica set change, because no member of the new set can win and the shard would stay
+            // leaderless.
             let members = row.previous_members.clone().unwrap_or_default();
             plan.propose(
                 tracker,
@@ -205,7 +206,7 @@ impl Driver {
                 PlacementChange::ChangeReplicaSet { shard, version: row.version, members },
             );
         }
-        tracker.election_round = Some(round);
+        tracker.election_round = Some(election);
     }
 
     /// Proposes a leader epoch above both `min_epoch_exclusive` and the shard's latest epoch.
@@ -250,8 +251,8 @@ impl Driver {
         now: Timestamp,
         plan: &mut StepPlan,
     ) {
-        let all_reported = state.nodes().all(|(id, _)| self.liveness.has_reported(id));
-        if !all_reported && !self.liveness.is_past_startup_grace(now) {
+        let all_nodes_reported = state.nodes().all(|(id, _)| self.liveness.has_reported(id));
+        if !all_nodes_reported && !self.liveness.is_past_startup_grace(now) {
             return;
         }
         let nodes = || state.nodes().map(|(id, _)| id);
@@ -270,9 +271,11 @@ impl Driver {
         }
     }
 
-    /// Chooses a shard's first replica set. A past incarnation's shard prefers the nodes that store the most of it,
-    /// since they may have the only copy. A current shard goes on the same nodes as its predecessor, because its leader
-    /// looks up earlier producers there. `None` if a node with data is still awaited, or no node can take the shard.
+    /// Chooses a shard's first replica set. A past incarnation's shard goes on the nodes that store the most of it,
+    /// since they may have the only copy. A current shard goes on the same nodes as its previous incarnation, which its
+    /// leader reads to deduplicate retries.
+    ///
+    /// Returns `None` if a node with data is still awaited, or no node can take the shard.
     fn initial_replica_set(
         &self,
         state: &Placement,
@@ -292,12 +295,14 @@ impl Driver {
             }
             None => self.live_holders(state, shard, is_reachable, now)?,
         };
-        let seq_of =
+        let stored_seq_of =
             |node: &NodeId| preferred_nodes.iter().find(|(holder, _)| holder == node).map(|(_, seq)| *seq);
         // A node with a full disk is still eligible for a shard that it already holds.
         let mut members: Vec<NodeId> =
             preferred_nodes.iter().map(|(node, _)| *node).chain(candidates.iter().copied()).collect();
-        members.sort_by_key(|node| std::cmp::Reverse((seq_of(node), rank(Ranking::Replica, shard, *node))));
+        members.sort_by_key(|node| {
+            std::cmp::Reverse((stored_seq_of(node), rank(Ranking::Replica, shard, *node)))
+        });
         members.dedup();
         members.truncate(state.replication_factor());
         members.sort_unstable();
@@ -306,12 +311,12 @@ impl Driver {
 
     /// Returns the same shard of the previous incarnation, if `shard` belongs to the region's current one.
     fn previous_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
-        let home = self
+        let home_origin = self
             .config
             .home_origin
-            .filter(|home| *home == shard.origin && home.incarnation > Incarnation(1))?;
-        let incarnation = Incarnation(home.incarnation.0 - 1);
-        Some(ShardId { origin: Origin { incarnation, ..home }, ..shard })
+            .filter(|home_origin| *home_origin == shard.origin && home_origin.incarnation > Incarnation(1))?;
+        let incarnation = Incarnation(home_origin.incarnation.0 - 1);
+        Some(ShardId { origin: Origin { incarnation, ..home_origin }, ..shard })
     }
 
     /// Returns the live nodes that store part of a past incarnation's shard, or `None` while another such node is

@@ -10,7 +10,7 @@ pub enum Effect {
     /// Propose these changes as one command, and report the outcome as [`super::Input::StateChanged`] or
     /// [`super::Input::ProposalFailed`].
     Propose(Vec<PlacementChange>),
-    /// Ask a node to promise these epochs, so that it rejects leaders of lower ones. Pass its response back as
+    /// Ask a node to promise that it will reject shard leaders with epochs lower than these. Pass its response back as
     /// [`super::Input::Fenced`].
     Fence { node: NodeId, epochs: Vec<(ShardId, LeaderEpoch)> },
     /// Send election results to a node. No response is expected, because heartbeats show whether the elected node

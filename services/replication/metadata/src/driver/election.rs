@@ -27,7 +27,7 @@ const ATTEMPTS_BEFORE_BACKOFF: u32 = 4;
 #[derive(Clone, Debug)]
 pub(super) struct ElectionRound {
     pub epoch: LeaderEpoch,
-    promises: BTreeMap<NodeId, Promise>,
+    promises: BTreeMap<NodeId, EpochPromise>,
     fence_attempts: BTreeMap<NodeId, FenceAttempts>,
     /// When a candidate first became electable.
     electable_since: Option<Timestamp>,
@@ -35,24 +35,24 @@ pub(super) struct ElectionRound {
     pub higher_promise: Option<LeaderEpoch>,
 }
 
-/// A replica's promise to reject leaders of lower epochs, with its log end. Valid only until the replica's node
-/// restarts.
+/// A replica's promise to reject leaders of lower epochs, together with the end of its log. Valid only until the
+/// replica's node restarts.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Promise {
+pub(super) struct EpochPromise {
     pub boot: Boot,
     pub log_end: LogEnd,
-    pub unsure_from: Option<Seq>,
+    pub damaged_from_seq: Option<Seq>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct FenceAttempts {
     last_sent_at: Timestamp,
-    count: u32,
+    sent_count: u32,
 }
 
 /// Properties of a member, besides its log, that affect whether it is elected.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Eligibility {
+pub(super) struct LeaderEligibility {
     /// Only live nodes are elected.
     pub is_live: bool,
     /// Whether the node is not draining and has disk space.
@@ -72,7 +72,7 @@ impl ElectionRound {
         }
     }
 
-    pub fn record_promise(&mut self, node: NodeId, promise: Promise) {
+    pub fn record_promise(&mut self, node: NodeId, promise: EpochPromise) {
         self.promises.insert(node, promise);
     }
 
@@ -91,25 +91,25 @@ impl ElectionRound {
 
     /// Whether a fence request to `node` is due. If so, records it as sent.
     pub fn poll_fence(&mut self, node: NodeId, config: &Config, now: Timestamp) -> bool {
-        let wait = match self.promises.get(&node) {
-            Some(promise) if promise.unsure_from.is_none() => return false,
+        let retry_delay = match self.promises.get(&node) {
+            Some(promise) if promise.damaged_from_seq.is_none() => return false,
             // Keep querying a replica with a damaged log, because the damage may be repaired in the meantime.
             Some(_) => config.max_fence_retry_interval,
             None => self.fence_attempts.get(&node).map_or(Duration::ZERO, |attempts| {
-                let exponent = attempts.count.saturating_sub(ATTEMPTS_BEFORE_BACKOFF).min(16);
+                let exponent = attempts.sent_count.saturating_sub(ATTEMPTS_BEFORE_BACKOFF).min(16);
                 config.fence_retry_interval.saturating_mul(1 << exponent).min(config.max_fence_retry_interval)
             }),
         };
         if self
             .fence_attempts
             .get(&node)
-            .is_some_and(|attempts| !has_elapsed(attempts.last_sent_at, now, wait))
+            .is_some_and(|attempts| !has_elapsed(attempts.last_sent_at, now, retry_delay))
         {
             return false;
         }
-        let attempt_count = self.fence_attempts.get(&node).map_or(0, |attempts| attempts.count);
+        let attempt_count = self.fence_attempts.get(&node).map_or(0, |attempts| attempts.sent_count);
         self.fence_attempts
-            .insert(node, FenceAttempts { last_sent_at: now, count: attempt_count.saturating_add(1) });
+            .insert(node, FenceAttempts { last_sent_at: now, sent_count: attempt_count.saturating_add(1) });
         true
     }
 
@@ -118,13 +118,13 @@ impl ElectionRound {
         &mut self,
         shard: ShardId,
         row: &ShardRow,
-        eligibility: impl Fn(NodeId) -> Eligibility,
+        eligibility: impl Fn(NodeId) -> LeaderEligibility,
         config: &Config,
         now: Timestamp,
     ) -> Option<(NodeId, Boot)> {
         let is_mirror = config.home_origin.is_some_and(|home| home != shard.origin);
         let is_first_election = is_mirror && row.last_elected.is_none();
-        let may_win = |promise: &Promise| {
+        let may_win = |promise: &EpochPromise| {
             self.can_win(row, promise) || (is_mirror && self.has_longest_log(row, promise))
         };
         let best_candidate = row
@@ -133,8 +133,9 @@ impl ElectionRound {
             .filter_map(|node| Some((*node, *self.promises.get(node)?)))
             .filter(|(node, promise)| eligibility(*node).is_live && may_win(promise))
             .max_by_key(|(node, promise)| {
-                let Eligibility { is_preferred, failed_to_lead, .. } = eligibility(*node);
-                // A mirror's longest log may hold the only copy of its data, so prefer it even on a draining node.
+                let LeaderEligibility { is_preferred, failed_to_lead, .. } = eligibility(*node);
+                // For a mirrored shard, prefer the longest log even on a draining node, because that log may be the
+                // only copy of the data.
                 let preference = if is_mirror {
                     (!failed_to_lead, promise.log_end, is_preferred)
                 } else {
@@ -148,19 +149,20 @@ impl ElectionRound {
         };
         let electable_since = *self.electable_since.get_or_insert(now);
         let voters = row.voters();
-        let is_pending = |node: &&NodeId| !self.promises.contains_key(*node);
+        let is_awaiting_promise = |node: &&NodeId| !self.promises.contains_key(*node);
         let has_longer_log =
             |node: &&NodeId| self.promises.get(*node).is_some_and(|other| other.log_end > promise.log_end);
-        let awaits_live_voter = voters.iter().filter(is_pending).any(|node| eligibility(*node).is_live);
+        let awaits_live_voter =
+            voters.iter().filter(is_awaiting_promise).any(|node| eligibility(*node).is_live);
         let wait = if is_first_election && awaits_live_voter {
             config.first_leader_wait
         } else if voters.iter().any(|node| has_longer_log(&node))
-            && voters.iter().any(|node| is_pending(&node))
+            && voters.iter().any(|node| is_awaiting_promise(&node))
         {
             config.longer_log_wait
         } else if awaits_live_voter && is_mirror {
-            // Wait longer for a mirror, because that delays only mirroring, and the longest log may be the only usable
-            // one.
+            // Wait longer for a mirrored shard: the wait delays only mirroring, and a replica that has not responded
+            // may have the only usable log.
             config.longer_log_wait
         } else if awaits_live_voter {
             config.preferred_leader_wait
@@ -189,15 +191,15 @@ impl ElectionRound {
     }
 
     /// Whether all voters have responded and none has a longer log than `candidate`.
-    fn has_longest_log(&self, row: &ShardRow, candidate: &Promise) -> bool {
-        let is_no_longer = |node: &NodeId| {
+    fn has_longest_log(&self, row: &ShardRow, candidate: &EpochPromise) -> bool {
+        let is_not_longer = |node: &NodeId| {
             self.promises.get(node).is_some_and(|promise| promise.log_end <= candidate.log_end)
         };
-        row.voters().iter().all(is_no_longer)
+        row.voters().iter().all(is_not_longer)
     }
 
     /// Whether the promises prove that `candidate` has every committed frame.
-    fn can_win(&self, row: &ShardRow, candidate: &Promise) -> bool {
+    fn can_win(&self, row: &ShardRow, candidate: &EpochPromise) -> bool {
         let has_support = |set: &[NodeId]| {
             let supporters = set.iter().filter(|node| {
                 self.promises
@@ -205,8 +207,8 @@ impl ElectionRound {
                     .is_some_and(|promise| is_intact(promise) && is_not_ahead(promise, candidate))
             });
             // The replicas that might have a frame that the candidate lacks (longer, damaged or unresponsive) must be
-            // fewer than a majority. In an even set, support from half is enough. The supporters have promised, so the
-            // rest cannot commit in a lower epoch either.
+            // fewer than a majority, so half of an even set is enough support. The supporters reject lower epochs, so
+            // the other replicas cannot commit in one either.
             supporters.count() + majority_size(set) > set.len()
         };
         is_intact(candidate) && rules::electing_sets(row).all(has_support)
@@ -214,11 +216,11 @@ impl ElectionRound {
 }
 
 /// Whether a replica still has every frame that it reported as flushed.
-fn is_intact(promise: &Promise) -> bool {
-    promise.unsure_from.is_none()
+fn is_intact(promise: &EpochPromise) -> bool {
+    promise.damaged_from_seq.is_none()
 }
 
 /// Whether a replica has nothing that the candidate lacks.
-fn is_not_ahead(promise: &Promise, candidate: &Promise) -> bool {
+fn is_not_ahead(promise: &EpochPromise, candidate: &EpochPromise) -> bool {
     promise.log_end <= candidate.log_end
 }

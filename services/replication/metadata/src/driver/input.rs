@@ -33,7 +33,7 @@ pub enum Input {
 pub struct Heartbeat {
     pub node: NodeId,
     pub boot: Boot,
-    /// Whether free disk space is down to the reserve, so that the node takes no new replicas.
+    /// Whether the node's free disk space has fallen to the reserved minimum. Such a node takes no new replicas.
     pub disk_full: bool,
     pub led_shards: Vec<LeaderReport>,
 }
@@ -66,11 +66,11 @@ pub enum FenceOutcome {
     /// The replica has durably promised to reject lower epochs, for this request or an earlier one.
     Promised {
         /// The end of the replica's log as of its last fsync. The log may be longer.
-        end: LogEnd,
-        /// Damage may hide frames from this seq on. The replica then cannot be elected, and does not count as lacking
-        /// those frames.
-        unsure_from: Option<Seq>,
+        log_end: LogEnd,
+        /// The first seq at which log damage may hide frames. A damaged replica cannot be elected, and elections assume
+        /// that it may have those frames.
+        damaged_from_seq: Option<Seq>,
     },
-    /// The replica has promised this epoch, or a higher one, to another election.
-    Rejected { promised: LeaderEpoch },
+    /// The replica has already promised the requested epoch, or a higher one, in another election.
+    Rejected { promised_epoch: LeaderEpoch },
 }

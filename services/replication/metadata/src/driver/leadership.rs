@@ -6,13 +6,13 @@ use std::time::Duration;
 use meridian_types::{NodeId, Timestamp};
 
 use super::config::has_elapsed;
-use super::core::Driver;
+use super::core::PlacementDriver;
 use super::effect::ElectionResult;
 use super::tracker::{Announcement, ShardContext, ShardTracker, StepPlan};
 use crate::placement::{ElectedLeader, Placement, PlacementChange, majority_size};
 
-impl Driver {
-    /// Takes the next step for a shard that has a leader, one action at a time.
+impl PlacementDriver {
+    /// Checks on a shard's elected leader, and plans at most one action for the shard.
     pub(super) fn supervise_leader(
         &self,
         ctx: ShardContext<'_>,
@@ -22,30 +22,31 @@ impl Driver {
     ) {
         let ShardContext { state, shard, row, now } = ctx;
         tracker.failed_leader = tracker.failed_leader.filter(|(epoch, _)| *epoch >= elected.epoch);
-        let report = self
+        let leader_report = self
             .liveness
             .leader_report(elected.node, shard)
-            .filter(|report| {
-                report.epoch == elected.epoch && self.liveness.boot(elected.node) == elected.boot
+            .filter(|leader_report| {
+                leader_report.epoch == elected.epoch
+                    && self.liveness.boot_number(elected.node) == elected.boot
             })
             .copied();
-        if !self.is_live(state, elected.node, now) || self.liveness.boot(elected.node) > elected.boot {
+        if !self.is_live(state, elected.node, now) || self.liveness.boot_number(elected.node) > elected.boot {
             self.begin_epoch(ctx, elected.epoch, tracker, plan);
             return;
         }
-        self.announce(ctx, elected, report.is_some(), tracker, plan);
+        self.announce(ctx, elected, leader_report.is_some(), tracker, plan);
         let has_other_live_member =
             row.members.iter().any(|node| *node != elected.node && self.is_live(state, *node, now));
-        match report {
+        match leader_report {
             Some(_) => {
                 tracker.not_leading_since = None;
                 tracker.takeover_failures = 0;
             }
             None => {
                 let not_leading_since = *tracker.not_leading_since.get_or_insert(now);
-                let has_reported_since = self.liveness.last_heartbeat(elected.node) > not_leading_since;
+                let has_newer_heartbeat = self.liveness.last_heartbeat(elected.node) > not_leading_since;
                 if has_other_live_member
-                    && has_reported_since
+                    && has_newer_heartbeat
                     && has_elapsed(not_leading_since, now, self.takeover_timeout(tracker.takeover_failures))
                 {
                     if self.begin_epoch(ctx, elected.epoch, tracker, plan) {
@@ -62,9 +63,9 @@ impl Driver {
             }
             return;
         }
-        let Some(report) = report else { return };
+        let Some(leader_report) = leader_report else { return };
         if row.previous_members.is_some() {
-            if report.committed_in_epoch {
+            if leader_report.committed_in_epoch {
                 plan.propose(
                     tracker,
                     Some(row),
@@ -74,14 +75,14 @@ impl Driver {
             }
             return;
         }
-        self.repair(ctx, report, tracker, plan);
+        self.repair(ctx, leader_report, tracker, plan);
     }
 
     /// Returns the reason for replacing this leader now, for a log message.
     pub fn election_reason(&self, state: &Placement, leader: ElectedLeader, now: Timestamp) -> &'static str {
         if !self.is_live(state, leader.node, now) {
             "the leader is unreachable"
-        } else if self.liveness.boot(leader.node) > leader.boot {
+        } else if self.liveness.boot_number(leader.node) > leader.boot {
             "the leader restarted"
         } else if !state.is_active(leader.node) {
             "the leader is draining"

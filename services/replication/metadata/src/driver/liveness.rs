@@ -49,8 +49,8 @@ impl Liveness {
         if heartbeat.boot < status.boot {
             return false;
         }
-        let was_known = status.boot != Boot(0);
-        let has_returned = !was_live || (was_known && status.boot != heartbeat.boot);
+        let was_boot_known = status.boot != Boot(0);
+        let has_returned = !was_live || (was_boot_known && status.boot != heartbeat.boot);
         *status = NodeStatus {
             boot: heartbeat.boot,
             last_heartbeat_at: Some(now),
@@ -115,7 +115,7 @@ impl Liveness {
     }
 
     /// The node's latest boot number, which increases with each restart. 0 if unknown.
-    pub fn boot(&self, node: NodeId) -> Boot {
+    pub fn boot_number(&self, node: NodeId) -> Boot {
         self.nodes.get(&node).map_or(Boot(0), |status| status.boot)
     }
 

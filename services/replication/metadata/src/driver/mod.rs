@@ -21,7 +21,7 @@ mod tests;
 mod tracker;
 
 pub use config::Config;
-pub use core::Driver;
+pub use core::PlacementDriver;
 pub use effect::{Effect, ElectionResult};
 pub use input::{FenceOutcome, FenceResponse, Heartbeat, Input, LeaderReport};
 pub use liveness::Liveness;

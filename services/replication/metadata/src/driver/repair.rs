@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use meridian_types::{NodeId, ShardId, Timestamp};
 
-use super::core::Driver;
+use super::core::PlacementDriver;
 use super::input::LeaderReport;
 use super::rank::{Ranking, rank};
 use super::tracker::{ShardContext, ShardTracker, StepPlan};
@@ -23,7 +23,7 @@ enum RepairAction {
     CancelMove,
 }
 
-impl Driver {
+impl PlacementDriver {
     /// Takes the next step in repairing a shard's replica set. The shard must have an acting leader, and its last set
     /// change must be complete.
     pub(super) fn repair(
@@ -35,7 +35,8 @@ impl Driver {
     ) {
         let ShardContext { state, shard, row, now } = ctx;
         let action = match row.pending_move {
-            // An operator cannot move a past incarnation's shard, because it follows the current shard's replica set.
+            // An operator cannot move a past incarnation's shard, because its replicas must stay on the same nodes as
+            // the current incarnation's.
             Some(_) if self.current_incarnation_shard(shard).is_some() => RepairAction::CancelMove,
             Some(requested_move) => self.action_for_move(ctx, requested_move, report, plan),
             None => self.next_action(ctx, report, plan),
@@ -43,7 +44,7 @@ impl Driver {
         if let Some(learner) = row.learner {
             let allows_learner =
                 |target_node: Option<NodeId>| target_node.is_none_or(|target_node| target_node == learner);
-            let is_needed = match action {
+            let is_learner_needed = match action {
                 RepairAction::AddReplica(target_node) if allows_learner(target_node) => true,
                 // Keep the learner if an automatic repair needs it. The operator's move waits for that repair.
                 RepairAction::AddReplica(_) => {
@@ -51,10 +52,10 @@ impl Driver {
                 }
                 _ => false,
             };
-            let is_unusable = !state.is_active(learner)
+            let is_learner_unusable = !state.is_active(learner)
                 || self.liveness.is_disk_full(learner)
                 || self.liveness.is_dead_for(learner, self.config.dead_learner_grace, now);
-            if !is_needed || is_unusable {
+            if !is_learner_needed || is_learner_unusable {
                 plan.propose(
                     tracker,
                     Some(row),
@@ -79,7 +80,7 @@ impl Driver {
                 self.propose_members(ctx, members, tracker, plan);
             }
             RepairAction::AddReplica(target_node) => {
-                if plan.changing_shards >= self.config.max_concurrent_set_changes {
+                if plan.changing_shard_count >= self.config.max_concurrent_set_changes {
                     return;
                 }
                 let Some(node) = target_node.or_else(|| self.least_loaded_node(ctx, plan)) else { return };
@@ -93,7 +94,7 @@ impl Driver {
                     now,
                     PlacementChange::SetLearner { shard, version, node: Some(node) },
                 ) {
-                    plan.changing_shards += 1;
+                    plan.changing_shard_count += 1;
                     *replica_counts(state, plan).entry(node).or_default() += 1;
                 }
             }
@@ -175,8 +176,8 @@ impl Driver {
         Some(ShardId { origin, ..shard })
     }
 
-    /// Returns the repair for a past incarnation's shard. Its replica set follows that of the current shard, so a
-    /// leaving node is replaced in the current shard first.
+    /// Returns the repair for a past incarnation's shard, whose replicas must be on the same nodes as the current
+    /// shard's. A leaving node is therefore replaced in the current shard first.
     fn action_for_past_shard(
         &self,
         ctx: ShardContext<'_>,
@@ -189,32 +190,34 @@ impl Driver {
         if let Some(node) = self.missing_colocated_replica(ctx, current_shard) {
             return RepairAction::AddReplica(Some(node));
         }
-        let removable = self.removable_past_members(ctx, current_shard, report);
-        // Members that should leave but cannot yet are not counted. Otherwise another replica would be added and
-        // removed forever.
-        let is_stuck = |node: &&NodeId| self.must_be_replaced(ctx, **node) && !removable.contains(node);
-        let stuck_count = row.members.iter().filter(is_stuck).count();
-        if row.members.len() - stuck_count > target_replicas.max(current_shard.members.len()) {
-            return removable
+        let removable_members = self.removable_past_members(ctx, current_shard, report);
+        // Do not count members that should leave but cannot be removed yet. Otherwise their replacement would look
+        // surplus, and be removed and added again forever.
+        let is_stuck =
+            |node: &&NodeId| self.must_be_replaced(ctx, **node) && !removable_members.contains(node);
+        let unremovable_count = row.members.iter().filter(is_stuck).count();
+        if row.members.len() - unremovable_count > target_replicas.max(current_shard.members.len()) {
+            return removable_members
                 .first()
                 .map_or(RepairAction::Nothing, |node| RepairAction::RemoveReplica(*node));
         }
-        // If the current shard's nodes are full, place the replica elsewhere until one has space.
-        let is_blocked = current_shard.members.iter().any(|node| {
+        // If a node that should get the replica has a full disk, use another node until it has space.
+        let is_target_full = current_shard.members.iter().any(|node| {
             !row.members.contains(node)
                 && self.is_live(state, *node, now)
                 && self.liveness.is_disk_full(*node)
         });
-        let healthy_count = row.members.iter().filter(|node| !self.must_be_replaced(ctx, **node)).count();
-        if is_blocked && healthy_count < target_replicas {
+        let healthy_member_count =
+            row.members.iter().filter(|node| !self.must_be_replaced(ctx, **node)).count();
+        if is_target_full && healthy_member_count < target_replicas {
             RepairAction::AddReplica(None)
         } else {
             RepairAction::Nothing
         }
     }
 
-    /// Returns a member of the current shard that lacks a replica of the past incarnation's shard. The leader is
-    /// preferred, because it accepts no publishes until it can look up producers there.
+    /// Returns a member of the current shard that lacks a replica of the past incarnation's shard. Prefers the leader,
+    /// which needs that replica for deduplication before it accepts publishes.
     fn missing_colocated_replica(&self, ctx: ShardContext<'_>, current_shard: &ShardRow) -> Option<NodeId> {
         let ShardContext { state, row, now, .. } = ctx;
         let lacks_replica = |node: &NodeId| {
@@ -229,9 +232,9 @@ impl Driver {
         candidates.find(lacks_replica)
     }
 
-    /// Returns the members that may be removed from an oversized past-incarnation shard, best choice first. Members of
-    /// the current shard are excluded. So are nodes that store more than a majority does, unless they are draining and
-    /// long dead, because they may have the only copy of committed data.
+    /// Returns the members that may be removed from a past incarnation's oversized replica set, best choice first.
+    /// Excludes members of the current shard. Also excludes nodes with frames that a majority lacks, which may be the
+    /// only copy of committed data, unless those nodes are draining and long dead.
     fn removable_past_members(
         &self,
         ctx: ShardContext<'_>,
@@ -264,14 +267,14 @@ impl Driver {
         let ShardContext { state, shard, row, now } = ctx;
         let replicas_per_node = replica_counts(state, plan);
         let removal_order = |node: &NodeId| {
-            let live = self.is_live(state, *node, now);
+            let is_live = self.is_live(state, *node, now);
             let is_leader =
                 self.liveness.leader_report(*node, shard).is_some_and(|other| other.epoch == report.epoch);
             let is_moving = row.pending_move.is_some_and(|requested_move| requested_move.from == *node);
             (
                 state.is_active(*node),
-                live,
-                if live { Timestamp(0) } else { self.liveness.last_heartbeat(*node) },
+                is_live,
+                if is_live { Timestamp(0) } else { self.liveness.last_heartbeat(*node) },
                 is_leader,
                 is_moving,
                 std::cmp::Reverse(replicas_per_node.get(node).copied().unwrap_or(0)),

@@ -1,5 +1,5 @@
-//! The election rule that `make sim-mutants` breaks to prove that the simulation's checkers notice. Builds without
-//! debug assertions never break it.
+//! The election quorum rule, isolated so that `make sim-mutants` can break it on purpose and check that the simulation
+//! detects the bug. Builds without debug assertions never break it.
 
 use meridian_types::NodeId;
 use meridian_types::mutant::{self, Mutant};

@@ -8,7 +8,7 @@ use super::effect::{Effect, ElectionResult};
 use super::election::ElectionRound;
 use crate::placement::{Placement, PlacementChange, ShardRow};
 
-/// Limited so that a command fits in one Raft message.
+/// Maximum number of changes in one proposal, so that the command fits in one Raft message.
 const MAX_CHANGES_PER_PROPOSAL: usize = 500;
 
 /// The driver's in-memory state for one shard. Losing this state only delays elections, and never makes them unsafe.
@@ -27,11 +27,12 @@ pub(super) struct ShardTracker {
     pub last_transfer_at: Option<Timestamp>,
 }
 
-/// A proposed change. Nothing else is proposed for the shard until its row changes or the proposal times out.
+/// A change that is proposed but not yet applied. Nothing else is proposed for the shard until its placement changes or
+/// the proposal times out.
 #[derive(Clone, Debug)]
 pub(super) struct PendingProposal {
     pub proposed_at: Timestamp,
-    /// The shard's row at the time of the proposal.
+    /// The shard's replica set and leadership at the time of the proposal.
     pub row_when_proposed: Option<ShardRow>,
     /// Whether the proposal starts a replica set change.
     pub adds_learner: bool,
@@ -62,7 +63,7 @@ pub(super) struct StepPlan {
     /// Whether proposals are suspended in this step.
     proposals_paused: bool,
     /// Number of shards whose replica set is changing.
-    pub changing_shards: usize,
+    pub changing_shard_count: usize,
     /// Number of replicas on each node, including learners. Computed on first use.
     pub replica_counts: Option<BTreeMap<NodeId, usize>>,
 }

@@ -30,8 +30,8 @@ pub struct Config {
     pub disk: DiskUuid,
     /// A directory used only for the group's files.
     pub dir: PathBuf,
-    /// Distinguishes groups of the same name, starting at 1. Each incarnation of a region bootstraps a new placement
-    /// group, which rejects messages from the previous one.
+    /// Numbers successive Raft groups of the same name, starting at 1. Each incarnation of a region bootstraps a new
+    /// placement group, which rejects messages from the previous group.
     pub generation: u16,
     pub heartbeat_interval: Duration,
     pub min_election_timeout: Duration,

@@ -55,7 +55,7 @@ pub struct Status {
     pub term: u64,
     /// Index of the last entry in the local log.
     pub last_log_index: Option<u64>,
-    /// The index of the last entry that is in [`GroupHandle::state`].
+    /// Index of the last log entry applied to [`GroupHandle::state`].
     pub applied_index: Option<u64>,
     /// Index of the last entry in the local snapshot.
     pub snapshot_index: Option<u64>,
@@ -85,14 +85,14 @@ impl<M: StateMachine> GroupHandle<M> {
         self.0.store.is_initialized()
     }
 
-    /// The UUID of the cluster that this node's store belongs to. It is known shortly before the state machine records
-    /// it.
+    /// The UUID of the cluster that this node's store belongs to. During bootstrap it is available shortly before the
+    /// state machine has the UUID.
     pub fn cluster(&self) -> Option<ClusterUuid> {
         self.0.peers.cluster()
     }
 
     /// Watches the latest Raft message that reached this node but was addressed to another disk UUID.
-    pub fn stray_messages(&self) -> watch::Receiver<Option<StrayMessage>> {
+    pub fn watch_stray_messages(&self) -> watch::Receiver<Option<StrayMessage>> {
         self.0.peers.stray_message.subscribe()
     }
 
@@ -136,7 +136,7 @@ impl<M: StateMachine> GroupHandle<M> {
                 is_joint,
             };
         };
-        // Clone immediately, because holding the reference blocks the Raft core.
+        // Clone the metrics immediately, because a borrow of the watch channel blocks the Raft core.
         let metrics = raft.metrics().borrow_watched().clone();
         Status {
             node: self.0.config.node,
@@ -234,8 +234,8 @@ impl GroupHandle<Catalog> {
             return Err(BootstrapError::NotAFounder { node: config.node });
         }
         // Validate first, so that an invalid genesis does not initialise the voters.
-        let dry_run = Command::new(meridian_types::Timestamp(0), Change::Genesis(genesis.clone()));
-        Catalog::default().apply(dry_run)?;
+        let dry_run_command = Command::new(meridian_types::Timestamp(0), Change::Genesis(genesis.clone()));
+        Catalog::default().apply(dry_run_command)?;
         let founders = genesis.nodes.iter().map(|node| (node.id, node.peer_address.clone())).collect();
         self.run_on_runtime(move |shared| async move { initialize_raft(&shared, cluster, founders).await })
             .await??;

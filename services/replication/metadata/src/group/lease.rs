@@ -24,7 +24,8 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct StaleStateError(String);
 
 impl<M: StateMachine> GroupHandle<M> {
-    /// How long after a commit a node without the change may still consider its state current.
+    /// The length of a read lease: for this long after a commit, a node that lacks the change may still consider its
+    /// state current.
     pub fn lease_duration(&self) -> Duration {
         self.0.config.min_election_timeout.max(MIN_LEASE_DURATION)
     }
@@ -66,9 +67,9 @@ impl<M: StateMachine> GroupHandle<M> {
     /// Fails immediately if the leader is unreachable or the latest lease renewal failed, and otherwise if the barrier
     /// fails.
     pub async fn fail_fast_barrier(&self) -> Result<(), StaleStateError> {
-        // With this timeout, a dead leader counts as unreachable by the time the last lease expires.
+        // Choose the timeout so that a dead leader counts as unreachable by the time the last read lease expires.
         let leader_timeout = self.lease_duration() - self.renewal_interval();
-        let outage = async {
+        let wait_for_outage = async {
             loop {
                 if self.leader_within(leader_timeout).is_none() {
                     return "it has no leader";
@@ -82,7 +83,7 @@ impl<M: StateMachine> GroupHandle<M> {
         };
         tokio::select! {
             biased;
-            reason = outage => Err(StaleStateError(reason.to_owned())),
+            reason = wait_for_outage => Err(StaleStateError(reason.to_owned())),
             synced = self.barrier(2 * self.lease_duration()) => synced.map_err(|error| StaleStateError(error.to_string())),
         }
     }

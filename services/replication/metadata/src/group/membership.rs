@@ -28,17 +28,17 @@ pub type DesiredMembersFn = Arc<dyn Fn() -> BTreeMap<NodeId, DesiredMember> + Se
 
 impl<M: StateMachine> GroupHandle<M> {
     /// Moves the membership towards `desired` whenever this node leads the group. Never returns.
-    pub async fn reconcile_members(self, voter_policy: VoterPolicy, desired: DesiredMembersFn) {
+    pub async fn reconcile_members(self, voter_policy: VoterPolicy, desired_members: DesiredMembersFn) {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             let Some(view) = self.leader_view() else { continue };
-            let desired = desired();
-            let Some(step) = next_membership_step(voter_policy, &desired, &view) else { continue };
+            let desired_members = desired_members();
+            let Some(step) = next_membership_step(voter_policy, &desired_members, &view) else { continue };
             let address = match &step {
                 MembershipStep::AddLearner(node) => {
-                    desired.get(node).map(|row| row.peer_address.clone()).unwrap_or_default()
+                    desired_members.get(node).map(|row| row.peer_address.clone()).unwrap_or_default()
                 }
                 _ => String::new(),
             };
@@ -57,7 +57,7 @@ impl<M: StateMachine> GroupHandle<M> {
     /// Returns the leader's view of the group. `None` if this node is not the leader or a change is uncommitted.
     pub fn leader_view(&self) -> Option<LeaderView> {
         let shared = &self.0;
-        // Clone immediately, because holding the reference blocks the Raft core.
+        // Clone the metrics immediately, because a borrow of the watch channel blocks the Raft core.
         let metrics = shared.raft()?.metrics().borrow_watched().clone();
         if metrics.state != ServerState::Leader
             || metrics.membership_config != metrics.committed_membership_config
@@ -109,7 +109,7 @@ impl<M: StateMachine> SharedGroupState<M> {
                 ChangeMembers::RemoveNodes(BTreeSet::from([to_raft_id(node)]))
             }
         };
-        // `false`: removed voters are not retained as learners.
+        // Pass `false` so that removed voters are not retained as learners.
         match timeout(MEMBERSHIP_CHANGE_TIMEOUT, raft.change_membership(change, false)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),

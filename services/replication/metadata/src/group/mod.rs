@@ -91,7 +91,7 @@ impl<M: StateMachine> RaftGroup<M> {
             .map_err(StartError::Threads)?;
         let handle = runtime.handle().clone();
         // The guard shuts the runtime down in the background if opening the store fails.
-        let mut guard = RuntimeGuard(Some(runtime));
+        let mut runtime_guard = RuntimeGuard(Some(runtime));
         let result = handle
             .spawn(async move {
                 let store = Store::<M>::open(&config.dir, config.node_identity())?;
@@ -105,7 +105,7 @@ impl<M: StateMachine> RaftGroup<M> {
             })
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
-        Ok(Self { shared: result?, runtime: guard.0.take() })
+        Ok(Self { shared: result?, runtime: runtime_guard.0.take() })
     }
 
     /// Returns a handle that is cheap to clone and usable on any runtime.

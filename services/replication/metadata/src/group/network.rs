@@ -159,27 +159,30 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let node = self.node()?;
         let mut client = self.peers.client(node).map_err(unreachable_error)?;
-        let data = snapshot.snapshot;
+        let snapshot_bytes = snapshot.snapshot;
         let snapshot_header = v1::RaftSnapshotBegin {
             header: Some(self.peers.build_header(node)),
             vote: Some(vote_to_wire(&vote)),
             meta: Some(snapshot_meta_to_wire(&snapshot.meta)),
-            length: data.len() as u64,
-            crc32c: crc32c::crc32c(&data),
+            length: snapshot_bytes.len() as u64,
+            crc32c: crc32c::crc32c(&snapshot_bytes),
         };
-        let data_chunks = (0..data.len()).step_by(SNAPSHOT_CHUNK_BYTES).map(move |byte_offset| {
-            Chunk::Data(data.slice(byte_offset..data.len().min(byte_offset + SNAPSHOT_CHUNK_BYTES)))
+        let data_chunks = (0..snapshot_bytes.len()).step_by(SNAPSHOT_CHUNK_BYTES).map(move |byte_offset| {
+            Chunk::Data(
+                snapshot_bytes
+                    .slice(byte_offset..snapshot_bytes.len().min(byte_offset + SNAPSHOT_CHUNK_BYTES)),
+            )
         });
         let chunks = std::iter::once(Chunk::Begin(snapshot_header))
             .chain(data_chunks)
             .map(|chunk| v1::RaftSnapshotChunk { chunk: Some(chunk) });
-        let send = self.call_with_timeout(
+        let install_call = self.call_with_timeout(
             RPCTypes::InstallSnapshot,
             option.soft_ttl(),
             client.install_snapshot(futures::stream::iter(chunks)),
         );
         let response = tokio::select! {
-            response = send => response?,
+            response = install_call => response?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         let vote = vote_from_wire(response.vote.as_ref())

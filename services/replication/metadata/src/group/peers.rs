@@ -31,7 +31,9 @@ pub trait PeerChannels: Send + Sync + 'static {
     /// Opens a dedicated connection to exactly `address`, to check that it reaches `node`. The default implementation
     /// fails.
     fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, ConnectError>> {
-        let reason = format!("cannot check address {address}: this type of peer connection cannot connect to a specific address");
+        let reason = format!(
+            "cannot check address {address}: this type of peer connection cannot connect to a specific address"
+        );
         Box::pin(std::future::ready(Err(ConnectError { node, reason })))
     }
 }
@@ -68,7 +70,7 @@ impl<M: StateMachine> Peers<M> {
         self.local_identity.node
     }
 
-    /// The cluster recorded in the state machine or, before bootstrap, the one that the store is bound to.
+    /// Returns the cluster UUID from the state machine or, before bootstrap, from the store.
     pub(super) fn cluster(&self) -> Option<ClusterUuid> {
         self.store.published_state.version().machine.cluster().or_else(|| self.store.cluster())
     }
@@ -90,14 +92,14 @@ impl<M: StateMachine> Peers<M> {
             from_disk: self.local_identity.disk.to_string(),
             to_node: to.0,
             to_disk: to_disk.map_or_else(String::new, |disk| disk.to_string()),
-            // Generation 1 is sent as 0, as builds without generations do.
+            // Send the first group generation as 0, for compatibility with older builds that lack this field.
             generation: if self.generation == 1 { 0 } else { u32::from(self.generation) },
             founded_at_ms: machine.bootstrapped_at().map_or(0, |bootstrapped_at| bootstrapped_at.0),
         }
     }
 
     /// Records a message that was meant for another disk, unless a removed node sent it.
-    fn record_stray(&self, header: &RaftHeader) {
+    fn record_stray_message(&self, header: &RaftHeader) {
         let from_node = NodeId(header.from_node);
         if let Some(cluster) = parse_uuid(&header.cluster_uuid).map(ClusterUuid)
             && !self.store.published_state.version().machine.is_removed(from_node)
@@ -133,7 +135,7 @@ impl<M: StateMachine> Peers<M> {
         let is_for_other_disk =
             !header.to_disk.is_empty() && header.to_disk != self.local_identity.disk.to_string();
         if is_for_other_disk {
-            self.record_stray(header);
+            self.record_stray_message(header);
         }
         if header.to_node != self.local_identity.node.0 {
             return reject(format!(
@@ -150,8 +152,8 @@ impl<M: StateMachine> Peers<M> {
             ));
         }
         let from = NodeId(header.from_node);
-        // Reject a removed node, whatever its Raft term, unless it is still a Raft member, because its vote may be
-        // needed to commit its removal.
+        // Reject messages from a removed node, whatever its Raft term. Make an exception while the node is still a
+        // Raft member, because committing its removal may need its vote.
         let applied_version = self.store.published_state.version();
         let is_member = applied_version.membership.nodes().any(|(id, _)| *id == u64::from(from.0));
         if applied_version.machine.is_removed(from) && !is_member {
@@ -183,6 +185,6 @@ impl<M: StateMachine> Peers<M> {
     }
 }
 
-fn parse_uuid(text: &str) -> Option<Uuid> {
-    Uuid::parse_str(text).ok().filter(|uuid| !uuid.is_nil())
+fn parse_uuid(uuid_text: &str) -> Option<Uuid> {
+    Uuid::parse_str(uuid_text).ok().filter(|uuid| !uuid.is_nil())
 }

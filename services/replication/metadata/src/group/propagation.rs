@@ -32,12 +32,12 @@ impl<M: StateMachine> SharedGroupState<M> {
         let mut failing_since: Option<Instant> = None;
         loop {
             let now = Instant::now();
-            let remaining = deadline.saturating_duration_since(now);
-            match self.query_applied(node, entry_count, remaining.min(ATTEMPT_TIMEOUT)).await {
-                Ok(applied) if applied >= entry_count => return true,
+            let time_left = deadline.saturating_duration_since(now);
+            match self.query_applied(node, entry_count, time_left.min(ATTEMPT_TIMEOUT)).await {
+                Ok(applied_count) if applied_count >= entry_count => return true,
                 Ok(_) => failing_since = None,
                 Err(status) if status.code() == Code::Unimplemented => {
-                    sleep(LEGACY_NODE_WAIT.min(remaining)).await;
+                    sleep(LEGACY_NODE_WAIT.min(time_left)).await;
                     return false;
                 }
                 // A timeout does not count as a failure, because the node may only be slow.
@@ -75,9 +75,9 @@ impl<M: StateMachine> SharedGroupState<M> {
     /// Waits until this node has applied `entry_count` log entries or `deadline` passes, and returns how many it has
     /// applied.
     pub(super) async fn wait_for_applied(&self, entry_count: u64, deadline: Instant) -> u64 {
-        let mut applied = self.store.published_state.watch_applied();
-        let _ = timeout_at(deadline, applied.wait_for(|count| *count >= entry_count)).await;
-        *applied.borrow()
+        let mut applied_count_rx = self.store.published_state.watch_applied();
+        let _ = timeout_at(deadline, applied_count_rx.wait_for(|count| *count >= entry_count)).await;
+        *applied_count_rx.borrow()
     }
 }
 
@@ -90,14 +90,15 @@ impl<M: StateMachine> GroupHandle<M> {
         nodes: BTreeSet<NodeId>,
         std_deadline: std::time::Instant,
     ) -> BTreeSet<NodeId> {
-        let targets = nodes.clone();
+        let target_nodes = nodes.clone();
         let unconfirmed_nodes = self.run_on_runtime(move |shared| async move {
             let deadline = Instant::from_std(std_deadline);
-            let checks = targets.into_iter().map(|node| {
-                let applied = timeout_at(deadline, shared.has_applied(node, entry_count, deadline));
-                async move { (!applied.await.unwrap_or(false)).then_some(node) }
+            let confirmations = target_nodes.into_iter().map(|node| {
+                let apply_confirmation =
+                    timeout_at(deadline, shared.has_applied(node, entry_count, deadline));
+                async move { (!apply_confirmation.await.unwrap_or(false)).then_some(node) }
             });
-            join_all(checks).await.into_iter().flatten().collect()
+            join_all(confirmations).await.into_iter().flatten().collect()
         });
         // If the local group has stopped, no node has confirmed.
         unconfirmed_nodes.await.unwrap_or(nodes)

@@ -138,9 +138,9 @@ impl<M: StateMachine> SharedGroupState<M> {
     }
 
     async fn wait_for_index(&self, index: u64, deadline: Instant) -> bool {
-        let mut applied = self.store.published_state.watch_applied();
-        let index_applied = applied.wait_for(|count| *count > index);
-        matches!(timeout_at(deadline, index_applied).await, Ok(Ok(_)))
+        let mut applied_count_rx = self.store.published_state.watch_applied();
+        let wait_for_apply = applied_count_rx.wait_for(|count| *count > index);
+        matches!(timeout_at(deadline, wait_for_apply).await, Ok(Ok(_)))
     }
 
     async fn send_to_leader(
@@ -161,7 +161,7 @@ impl<M: StateMachine> SharedGroupState<M> {
                 Some(leader) if leader == self.peers.local_node() => {
                     self.handle_locally(&raft, request.clone(), deadline).await
                 }
-                Some(leader) => self.forward(leader, request.clone(), deadline).await,
+                Some(leader) => self.forward_to_leader(leader, request.clone(), deadline).await,
             };
             match attempt {
                 AttemptOutcome::Done(response) => return Ok(response),
@@ -169,7 +169,7 @@ impl<M: StateMachine> SharedGroupState<M> {
                     if let Some(leader) = leader {
                         last_error = format!("node {leader} is no longer the leader");
                     }
-                    // Follow one redirect only, so that two nodes that name each other cause no loop.
+                    // Follow only one redirect, so that two nodes that name each other as leader cannot cause a loop.
                     leader_hint = redirect.filter(|_| leader.is_some() && leader == current_leader(&raft));
                 }
                 AttemptOutcome::Failed(error) => last_error = error,
@@ -245,7 +245,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         }
     }
 
-    async fn forward(
+    async fn forward_to_leader(
         &self,
         leader: NodeId,
         request: LeaderRequest,
@@ -257,13 +257,13 @@ impl<M: StateMachine> SharedGroupState<M> {
         };
         // A leader that does not respond within an election timeout has been replaced.
         let deadline = deadline.min(Instant::now() + self.config.max_election_timeout);
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let timeout_ms = u64::try_from(time_left.as_millis()).unwrap_or(u64::MAX);
         let header = Some(self.peers.build_header(leader));
-        let timed_out = || {
+        let timeout_outcome = || {
             AttemptOutcome::OutcomeUnknown(format!("node {leader}, the last known leader, is unreachable"))
         };
-        let rpc_failure = |status: tonic::Status| {
+        let to_failure_outcome = |status: tonic::Status| {
             AttemptOutcome::OutcomeUnknown(format!(
                 "node {leader}, the last known leader: {}",
                 status.message()
@@ -271,10 +271,10 @@ impl<M: StateMachine> SharedGroupState<M> {
         };
         match request {
             LeaderRequest::Command(command) => {
-                let call = client.propose(v1::RaftProposeRequest { header, command, timeout_ms });
-                match timeout_at(deadline, call).await {
-                    Err(_) => timed_out(),
-                    Ok(Err(status)) => rpc_failure(status),
+                let rpc_call = client.propose(v1::RaftProposeRequest { header, command, timeout_ms });
+                match timeout_at(deadline, rpc_call).await {
+                    Err(_) => timeout_outcome(),
+                    Ok(Err(status)) => to_failure_outcome(status),
                     Ok(Ok(response)) => match response.into_inner().result {
                         Some(ProposeResult::Proposed(proposed)) => {
                             AttemptOutcome::Done((proposed.index, proposed.reply))
@@ -289,10 +289,10 @@ impl<M: StateMachine> SharedGroupState<M> {
                 }
             }
             LeaderRequest::Barrier => {
-                let call = client.barrier(v1::RaftBarrierRequest { header, timeout_ms });
-                match timeout_at(deadline, call).await {
-                    Err(_) => timed_out(),
-                    Ok(Err(status)) => rpc_failure(status),
+                let rpc_call = client.barrier(v1::RaftBarrierRequest { header, timeout_ms });
+                match timeout_at(deadline, rpc_call).await {
+                    Err(_) => timeout_outcome(),
+                    Ok(Err(status)) => to_failure_outcome(status),
                     Ok(Ok(response)) => match response.into_inner().result {
                         Some(BarrierResult::ReadIndex(index)) => AttemptOutcome::Done((index, Bytes::new())),
                         Some(BarrierResult::NotLeader(redirect)) => {

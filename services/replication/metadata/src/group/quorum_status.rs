@@ -110,17 +110,17 @@ impl<M: StateMachine> GroupHandle<M> {
     ) -> BTreeMap<NodeId, NodeId> {
         let task = self.run_on_runtime(move |shared| async move {
             let local_node = shared.config.node;
-            let local = async { (local_node, shared.probe_nodes(&suspects, timeout).await) };
-            let probe: Vec<u32> = suspects.iter().map(|node| node.0).collect();
-            let remote = witnesses.into_iter().filter(|node| *node != local_node).map(|witness| {
-                let response = shared.request_status(witness, probe.clone(), timeout);
+            let local_probe = async { (local_node, shared.probe_nodes(&suspects, timeout).await) };
+            let suspect_ids: Vec<u32> = suspects.iter().map(|node| node.0).collect();
+            let remote_probes = witnesses.into_iter().filter(|node| *node != local_node).map(|witness| {
+                let response = shared.request_status(witness, suspect_ids.clone(), timeout);
                 async move {
                     let reachable = response.await.map(|response| response.heard).unwrap_or_default();
                     (witness, reachable.into_iter().map(NodeId).collect())
                 }
             });
-            let (local, remote) = tokio::join!(local, join_all(remote));
-            let reports = remote.into_iter().chain([local]);
+            let (local_probe, remote_probes) = tokio::join!(local_probe, join_all(remote_probes));
+            let reports = remote_probes.into_iter().chain([local_probe]);
             reports
                 .flat_map(|(reporter, reachable): (_, Vec<_>)| {
                     reachable.into_iter().map(move |node| (node, reporter))

@@ -30,7 +30,7 @@ use crate::raft::{
     snapshot_meta_from_wire, vote_from_wire, vote_to_wire,
 };
 
-/// Limited because an incoming snapshot is buffered in memory until it is complete.
+/// Size limit of an incoming snapshot, which is buffered in memory until it is complete.
 const MAX_SNAPSHOT_BYTES: u64 = 1024 * 1024 * 1024;
 /// Upper bound on the timeout that a caller can request.
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -96,7 +96,7 @@ impl<M: StateMachine> RaftServer<M> {
             let request = request.into_inner();
             let raft = validate_request(&shared, request.header.as_ref())?;
             let from = NodeId(request.header.as_ref().map_or(0, |header| header.from_node));
-            let rpc = AppendEntriesRequest {
+            let append_request = AppendEntriesRequest {
                 vote: vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?,
                 prev_log_id: request.prev_log_id.as_ref().map(log_id_from_wire),
                 entries: request
@@ -107,7 +107,7 @@ impl<M: StateMachine> RaftServer<M> {
                     .map_err(invalid_argument)?,
                 leader_commit: request.leader_commit.as_ref().map(log_id_from_wire),
             };
-            let response = raft.append_entries(rpc).await.map_err(raft_error)?;
+            let response = raft.append_entries(append_request).await.map_err(raft_error)?;
             if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                 *shared.last_leader_contact.lock() = Some((from, std::time::Instant::now()));
             }
@@ -324,7 +324,9 @@ impl RaftService for RaftRouter {
         let (_, extensions, mut chunks) = request.into_parts();
         let Some(Chunk::Begin(snapshot_header)) = chunks.message().await?.and_then(|message| message.chunk)
         else {
-            return Err(invalid_argument(InvalidMessageError("the received Raft snapshot is invalid: it does not start with a header")));
+            return Err(invalid_argument(InvalidMessageError(
+                "the received Raft snapshot is invalid: it does not start with a header",
+            )));
         };
         match self.route_to_placement(snapshot_header.header.as_ref(), &extensions)? {
             Some(placement) => placement.install_snapshot(snapshot_header, chunks).await,
@@ -381,22 +383,26 @@ async fn receive_snapshot(
     if snapshot_header.length > MAX_SNAPSHOT_BYTES {
         return Err(invalid_argument(InvalidMessageError("the snapshot exceeds 1 GiB")));
     }
-    let mut bytes = Vec::new();
+    let mut snapshot_bytes = Vec::new();
     while let Some(message) = chunks.message().await? {
         let Some(Chunk::Data(data)) = message.chunk else {
-            return Err(invalid_argument(InvalidMessageError("the received Raft snapshot is invalid: one of its chunks has no data")));
+            return Err(invalid_argument(InvalidMessageError(
+                "the received Raft snapshot is invalid: one of its chunks has no data",
+            )));
         };
-        if (bytes.len() + data.len()) as u64 > snapshot_header.length {
+        if (snapshot_bytes.len() + data.len()) as u64 > snapshot_header.length {
             return Err(invalid_argument(InvalidMessageError(
                 "the received Raft snapshot is longer than its declared size",
             )));
         }
-        bytes.extend_from_slice(&data);
+        snapshot_bytes.extend_from_slice(&data);
     }
-    if bytes.len() as u64 != snapshot_header.length || crc32c::crc32c(&bytes) != snapshot_header.crc32c {
+    if snapshot_bytes.len() as u64 != snapshot_header.length
+        || crc32c::crc32c(&snapshot_bytes) != snapshot_header.crc32c
+    {
         return Err(invalid_argument(InvalidMessageError(
             "the snapshot was truncated or corrupted in transit",
         )));
     }
-    Ok(bytes)
+    Ok(snapshot_bytes)
 }

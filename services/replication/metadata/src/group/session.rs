@@ -128,7 +128,7 @@ async fn monitor_raft<M: StateMachine>(
     drop(raft);
     let mut logged_leader = None;
     let reason = loop {
-        // Clone immediately, because holding the reference blocks the Raft core.
+        // Copy the values immediately, because a borrow of the metrics watch channel blocks the Raft core.
         let (running_state, leader, term) = {
             let metrics = metrics.borrow_watched();
             (metrics.running_state.clone(), metrics.current_leader, metrics.current_term)

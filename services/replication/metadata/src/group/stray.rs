@@ -23,8 +23,8 @@ impl StrayMessage {
         bootstrapped_at: Timestamp,
         local_node: NodeId,
     ) -> bool {
-        // If the sender sent no time, compare node ids: a node keeps its disk within one bootstrap, so a sender that
-        // knows this node by another disk belongs to a different bootstrap.
+        // If the sender sent no bootstrap time, check whether it addressed this node's id. A node's disk never changes
+        // within one bootstrap, so a sender that expects another disk belongs to a different bootstrap.
         self.cluster == cluster
             && self
                 .bootstrapped_at

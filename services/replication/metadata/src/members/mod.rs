@@ -121,8 +121,9 @@ pub fn next_membership_step(
 }
 
 /// Returns the current voters that are still desired, plus as many caught-up nodes as the policy allows. Nodes are
-/// added only if the count becomes odd, since an even set tolerates no more failures, and if no region out of three or
-/// more gains half of the votes.
+/// added only if:
+/// - the voter count becomes odd, since an even count tolerates no more failures, and
+/// - with three or more regions, no region gains half of the votes.
 fn desired_voters(
     policy: VoterPolicy,
     desired: &BTreeMap<NodeId, DesiredMember>,
@@ -132,11 +133,11 @@ fn desired_voters(
     let max_per_region = policy.voters_per_region(regions.len());
     let retained_voters: BTreeSet<NodeId> =
         view.voters.iter().copied().filter(|node| desired.contains_key(node)).collect();
-    let mut region_counts: BTreeMap<RegionId, usize> = BTreeMap::new();
+    let mut voters_by_region: BTreeMap<RegionId, usize> = BTreeMap::new();
     for node in retained_voters.iter().filter_map(|node| desired.get(node)) {
-        *region_counts.entry(node.region).or_default() += 1;
+        *voters_by_region.entry(node.region).or_default() += 1;
     }
-    let max_votes_before = region_counts.values().copied().max().unwrap_or(0);
+    let max_votes_before = voters_by_region.values().copied().max().unwrap_or(0);
     let mut candidates: Vec<(NodeId, RegionId)> = desired
         .iter()
         .filter(|(node, _)| !retained_voters.contains(node) && view.is_caught_up(**node))
@@ -145,16 +146,16 @@ fn desired_voters(
     let (mut candidate_voters, mut best_voters) = (retained_voters.clone(), retained_voters);
     // Add from the regions with the fewest voters first.
     while let Some(index) = (0..candidates.len())
-        .filter(|index| region_counts.get(&candidates[*index].1).copied().unwrap_or(0) < max_per_region)
+        .filter(|index| voters_by_region.get(&candidates[*index].1).copied().unwrap_or(0) < max_per_region)
         .min_by_key(|index| {
-            (region_counts.get(&candidates[*index].1).copied().unwrap_or(0), candidates[*index].0)
+            (voters_by_region.get(&candidates[*index].1).copied().unwrap_or(0), candidates[*index].0)
         })
     {
         let (node, region) = candidates.remove(index);
         candidate_voters.insert(node);
-        *region_counts.entry(region).or_default() += 1;
-        let max_region_votes = region_counts.values().copied().max().unwrap_or(0);
-        let is_balanced = region_counts.len() < 3
+        *voters_by_region.entry(region).or_default() += 1;
+        let max_region_votes = voters_by_region.values().copied().max().unwrap_or(0);
+        let is_balanced = voters_by_region.len() < 3
             || max_region_votes * 2 < candidate_voters.len()
             || max_region_votes <= max_votes_before;
         if !candidate_voters.len().is_multiple_of(2) && is_balanced {

@@ -8,7 +8,7 @@ use meridian_wire::v1;
 /// The voters and leader according to one node's log, including uncommitted entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuorumStatus {
-    /// Two sets during joint consensus, when both must agree. Empty if the node knows of no members.
+    /// The voter set, or the old and new sets during joint consensus. Empty if the node knows of no members.
     pub voter_sets: Vec<BTreeSet<NodeId>>,
     /// The current leader, if known.
     pub leader: Option<NodeId>,

@@ -6,10 +6,10 @@ use super::*;
 
 /// Builds the desired members from (node, region) pairs. Region 1 is `us`, 2 is `eu`, and so on.
 fn desired_members(nodes: &[(u32, u16)]) -> BTreeMap<NodeId, DesiredMember> {
-    let row = |&(id, region): &(u32, u16)| {
+    let to_desired_member = |&(id, region): &(u32, u16)| {
         (NodeId(id), DesiredMember { region: RegionId(region), peer_address: format!("n{id}:1") })
     };
-    nodes.iter().map(row).collect()
+    nodes.iter().map(to_desired_member).collect()
 }
 
 fn node_set(nodes: &[u32]) -> BTreeSet<NodeId> {
@@ -17,26 +17,26 @@ fn node_set(nodes: &[u32]) -> BTreeSet<NodeId> {
 }
 
 fn leader_view(voters: &[u32], caught_up: &[u32], lagging: &[u32], unreachable: &[u32]) -> LeaderView {
-    let with_state = |nodes: &[u32], member_state| {
+    let pair_with_state = |nodes: &[u32], member_state| {
         nodes.iter().map(move |&id| (NodeId(id), member_state)).collect::<Vec<_>>()
     };
     let members = [
-        with_state(caught_up, MemberState::CaughtUp),
-        with_state(lagging, MemberState::Lagging),
-        with_state(unreachable, MemberState::Unreachable),
+        pair_with_state(caught_up, MemberState::CaughtUp),
+        pair_with_state(lagging, MemberState::Lagging),
+        pair_with_state(unreachable, MemberState::Unreachable),
     ];
     LeaderView { voters: node_set(voters), members: members.into_iter().flatten().collect(), is_joint: false }
 }
 
 const THREE_US_NODES: &[(u32, u16)] = &[(1, 1), (2, 1), (3, 1)];
 
-fn desired_with(nodes: &[(u32, u16)], extra: &[(u32, u16)]) -> BTreeMap<NodeId, DesiredMember> {
+fn desired_with_extra(nodes: &[(u32, u16)], extra: &[(u32, u16)]) -> BTreeMap<NodeId, DesiredMember> {
     desired_members(&[nodes, extra].concat())
 }
 
 #[test]
 fn fourth_node_stays_learner() {
-    let four_nodes = desired_with(THREE_US_NODES, &[(4, 1)]);
+    let four_nodes = desired_with_extra(THREE_US_NODES, &[(4, 1)]);
     for policy in [VoterPolicy::Catalog, VoterPolicy::Placement] {
         let view_before = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[]);
         assert_eq!(
@@ -68,9 +68,9 @@ fn replaces_removed_voter_with_caught_up_learner() {
         Some(MembershipStep::SetVoters(node_set(&[2, 3, 4])))
     );
     // The change does not wait for a lagging learner.
-    let lagging = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
+    let lagging_view = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &without_node_1, &lagging),
+        next_membership_step(VoterPolicy::Placement, &without_node_1, &lagging_view),
         Some(MembershipStep::SetVoters(node_set(&[2, 3])))
     );
     let final_view = leader_view(&[2, 3, 4], &[2, 3, 4], &[], &[]);
@@ -80,12 +80,12 @@ fn replaces_removed_voter_with_caught_up_learner() {
 #[test]
 fn new_voter_set_needs_reachable_majority() {
     // Node 1 is removed and node 2 is dead. One of {2, 3} is no majority, so the change would never commit.
-    let remaining = desired_members(&[(2, 1), (3, 1)]);
+    let remaining_nodes = desired_members(&[(2, 1), (3, 1)]);
     let half_reachable = leader_view(&[1, 2, 3], &[1, 3], &[], &[2]);
-    assert_eq!(next_membership_step(VoterPolicy::Placement, &remaining, &half_reachable), None);
+    assert_eq!(next_membership_step(VoterPolicy::Placement, &remaining_nodes, &half_reachable), None);
     let node_2_reachable = leader_view(&[1, 2, 3], &[1, 3], &[2], &[]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &remaining, &node_2_reachable),
+        next_membership_step(VoterPolicy::Placement, &remaining_nodes, &node_2_reachable),
         Some(MembershipStep::SetVoters(node_set(&[2, 3])))
     );
 }
@@ -104,7 +104,7 @@ fn grows_voters_to_three_then_five() {
         next_membership_step(VoterPolicy::Placement, &three_nodes, &both_caught_up),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3])))
     );
-    let seven_nodes = desired_with(THREE_US_NODES, &[(4, 1), (5, 1), (6, 1), (7, 1)]);
+    let seven_nodes = desired_with_extra(THREE_US_NODES, &[(4, 1), (5, 1), (6, 1), (7, 1)]);
     let all_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
     assert_eq!(
         next_membership_step(VoterPolicy::Placement, &seven_nodes, &all_caught_up),
@@ -115,9 +115,9 @@ fn grows_voters_to_three_then_five() {
         None,
         "three of a region"
     );
-    let founders = leader_view(&[1, 2, 3, 4, 5, 6, 7], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
+    let seven_voter_view = leader_view(&[1, 2, 3, 4, 5, 6, 7], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &seven_nodes, &founders),
+        next_membership_step(VoterPolicy::Placement, &seven_nodes, &seven_voter_view),
         None,
         "founders vote until they are removed"
     );
@@ -132,23 +132,23 @@ fn grows_voters_to_three_then_five() {
 #[test]
 fn no_region_gains_half_of_catalog_votes() {
     let three_regions: &[(u32, u16)] = &[(1, 1), (2, 2), (3, 3)];
-    let extra_us_nodes = desired_with(three_regions, &[(4, 1), (5, 1)]);
+    let extra_us_nodes = desired_with_extra(three_regions, &[(4, 1), (5, 1)]);
     let all_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4, 5], &[], &[]);
     assert_eq!(
         next_membership_step(VoterPolicy::Catalog, &extra_us_nodes, &all_caught_up),
         None,
         "us alone would decide"
     );
-    let extra = desired_with(three_regions, &[(4, 1), (5, 2)]);
+    let balanced_nodes = desired_with_extra(three_regions, &[(4, 1), (5, 2)]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Catalog, &extra, &all_caught_up),
+        next_membership_step(VoterPolicy::Catalog, &balanced_nodes, &all_caught_up),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
     );
     // In a cluster that was bootstrapped unbalanced, a change that makes it no worse is allowed.
-    let unbalanced = desired_members(&[(1, 1), (2, 1), (3, 2), (4, 3), (5, 3)]);
-    let remaining = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4, 5], &[], &[]);
+    let unbalanced_nodes = desired_members(&[(1, 1), (2, 1), (3, 2), (4, 3), (5, 3)]);
+    let remaining_nodes = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4, 5], &[], &[]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Catalog, &unbalanced, &remaining),
+        next_membership_step(VoterPolicy::Catalog, &unbalanced_nodes, &remaining_nodes),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
     );
     // With five regions, each has one voter.
@@ -166,11 +166,11 @@ fn no_region_gains_half_of_catalog_votes() {
 
 #[test]
 fn finishes_joint_change_first_and_removes_learners_last() {
-    let mut joint = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4], &[], &[]);
-    joint.is_joint = true;
-    let four_nodes = desired_with(THREE_US_NODES, &[(4, 1)]);
+    let mut joint_view = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4], &[], &[]);
+    joint_view.is_joint = true;
+    let four_nodes = desired_with_extra(THREE_US_NODES, &[(4, 1)]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &four_nodes, &joint),
+        next_membership_step(VoterPolicy::Placement, &four_nodes, &joint_view),
         Some(MembershipStep::FinishJoint)
     );
     let obsolete_learner = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[4]);
@@ -203,50 +203,50 @@ proptest! {
     fn converges_and_keeps_live_majority(events in proptest::collection::vec(any_event(), 0..40), placement: bool) {
         let policy = if placement { VoterPolicy::Placement } else { VoterPolicy::Catalog };
         let mut nodes: BTreeMap<u32, u16> = BTreeMap::from([(1, 1), (2, 2), (3, 3)]);
-        let mut dead: BTreeSet<u32> = BTreeSet::new();
-        let mut state = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[]);
+        let mut dead_nodes: BTreeSet<u32> = BTreeSet::new();
+        let mut view = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[]);
         for event in events {
             match event {
                 ClusterEvent::Add(id, region) => drop(nodes.entry(id).or_insert(if placement { 1 } else { region })),
                 ClusterEvent::Remove(id) if nodes.len() > 1 => drop(nodes.remove(&id)),
-                ClusterEvent::Crash(id) => drop(dead.insert(id)),
-                ClusterEvent::Recover(id) => drop(dead.remove(&id)),
+                ClusterEvent::Crash(id) => drop(dead_nodes.insert(id)),
+                ClusterEvent::Recover(id) => drop(dead_nodes.remove(&id)),
                 ClusterEvent::Remove(_) => {}
             }
-            let rows: Vec<(u32, u16)> = nodes.iter().map(|(id, region)| (*id, *region)).collect();
-            let desired = desired_members(&rows);
+            let node_regions: Vec<(u32, u16)> = nodes.iter().map(|(id, region)| (*id, *region)).collect();
+            let desired = desired_members(&node_regions);
             let has_live_majority = |set: &BTreeSet<NodeId>| {
-                set.iter().filter(|node| !dead.contains(&node.0)).count() > set.len() / 2
+                set.iter().filter(|node| !dead_nodes.contains(&node.0)).count() > set.len() / 2
             };
-            for node in state.members.clone().keys() {
-                state.members.insert(*node, if dead.contains(&node.0) { MemberState::Unreachable } else { MemberState::CaughtUp });
+            for node in view.members.clone().keys() {
+                view.members.insert(*node, if dead_nodes.contains(&node.0) { MemberState::Unreachable } else { MemberState::CaughtUp });
             }
-            // Without a majority there is no leader that could do anything.
-            let mut steps = 0;
-            while has_live_majority(&state.voters) && let Some(step) = next_membership_step(policy, &desired, &state) {
-                steps += 1;
-                prop_assert!(steps < 40, "it does not come to rest: {step:?}, {state:?}");
+            // Apply steps only while the voters have a live majority, because the group otherwise has no leader.
+            let mut step_count = 0;
+            while has_live_majority(&view.voters) && let Some(step) = next_membership_step(policy, &desired, &view) {
+                step_count += 1;
+                prop_assert!(step_count < 40, "it does not come to rest: {step:?}, {view:?}");
                 match step {
                     MembershipStep::FinishJoint => prop_assert!(false, "no change was cut short"),
                     MembershipStep::AddLearner(node) => {
-                        let member_state = if dead.contains(&node.0) { MemberState::Unreachable } else { MemberState::CaughtUp };
-                        prop_assert_eq!(state.members.insert(node, member_state), None);
+                        let member_state = if dead_nodes.contains(&node.0) { MemberState::Unreachable } else { MemberState::CaughtUp };
+                        prop_assert_eq!(view.members.insert(node, member_state), None);
                     }
                     MembershipStep::SetVoters(voters) => {
-                        prop_assert!(has_live_majority(&voters), "{voters:?} cannot decide anything: {dead:?}");
-                        let added = voters.difference(&state.voters);
-                        for node in added {
-                            prop_assert!(state.is_caught_up(*node) && desired.contains_key(node));
+                        prop_assert!(has_live_majority(&voters), "{voters:?} cannot decide anything: {dead_nodes:?}");
+                        let added_voters = voters.difference(&view.voters);
+                        for node in added_voters {
+                            prop_assert!(view.is_caught_up(*node) && desired.contains_key(node));
                         }
-                        for node in state.voters.difference(&voters) {
+                        for node in view.voters.difference(&voters) {
                             prop_assert!(!desired.contains_key(node), "{node} votes until it is removed");
-                            state.members.remove(node);
+                            view.members.remove(node);
                         }
-                        state.voters = voters;
+                        view.voters = voters;
                     }
                     MembershipStep::RemoveLearner(node) => {
-                        prop_assert!(!state.voters.contains(&node) && !desired.contains_key(&node));
-                        state.members.remove(&node);
+                        prop_assert!(!view.voters.contains(&node) && !desired.contains_key(&node));
+                        view.members.remove(&node);
                     }
                 }
             }

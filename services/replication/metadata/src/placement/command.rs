@@ -47,7 +47,7 @@ pub enum PlacementChange {
         epoch: LeaderEpoch,
         /// The new leader, which must be a member.
         node: NodeId,
-        /// The boot number with which the node answered the fence request. The result is void once the node restarts.
+        /// The node's boot number when it promised the epoch. The election becomes void once the node restarts.
         boot: Boot,
     },
     /// Sets or clears the shard's learner.
@@ -66,7 +66,8 @@ pub enum PlacementChange {
         /// The new replica set.
         members: Vec<NodeId>,
     },
-    /// Drops the previous replica set, once an epoch of the current set has committed a frame.
+    /// Completes a replica set change by dropping the previous set, once a leader elected by the new set has committed
+    /// a frame.
     FinishSetChange {
         shard: ShardId,
         /// The epoch that committed a frame.

@@ -20,7 +20,8 @@ pub(super) fn narrow_int<T: TryFrom<u32>>(field: &str, value: u32) -> Result<T, 
 }
 
 pub(super) fn shard_from_wire_ref(wire: Option<v1::ShardRef>) -> Result<ShardId, PlacementError> {
-    let wire = wire.ok_or_else(|| malformed("invalid shard placement change: it does not specify a shard"))?;
+    let wire =
+        wire.ok_or_else(|| malformed("invalid shard placement change: it does not specify a shard"))?;
     ShardId::try_from(&wire).map_err(|error| malformed(error.to_string()))
 }
 

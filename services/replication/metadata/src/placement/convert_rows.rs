@@ -65,16 +65,18 @@ pub(super) fn shard_to_wire(id: ShardId, row: &ShardRow) -> v1::PlacementShard {
 
 pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, ShardRow), PlacementError> {
     let id = shard_from_wire_ref(wire.shard)?;
-    let set = |wire: Vec<u32>| {
-        let set = nodes_from_wire(wire);
-        if set.is_sorted_by(|a, b| a < b) {
-            Ok(set)
+    let replica_set = |wire: Vec<u32>| {
+        let replica_set = nodes_from_wire(wire);
+        if replica_set.is_sorted_by(|a, b| a < b) {
+            Ok(replica_set)
         } else {
-            Err(malformed(format!("the placement record of shard {id} is invalid: its replica node ids are repeated or out of order")))
+            Err(malformed(format!(
+                "the placement record of shard {id} is invalid: its replica node ids are repeated or out of order"
+            )))
         }
     };
-    let members = set(wire.members)?;
-    let previous_members = set(wire.previous)?;
+    let members = replica_set(wire.members)?;
+    let previous_members = replica_set(wire.previous)?;
     if members.is_empty() {
         return Err(malformed(format!("shard {id} has no members")));
     }

@@ -1,7 +1,8 @@
-//! Creates shard rows, starts and completes their elections, and finishes replica set changes.
+//! Creates shards, starts and completes their elections, and finishes replica set changes.
 //!
-//! The voting sets cannot change between `BeginEpoch(e)` and `Elect(e)`: a replica set change starts its own epoch, and
-//! finishing one needs a leader. So the promises for `e` are always counted over the right sets.
+//! A shard's replica sets cannot change between `BeginEpoch(e)` and `Elect(e)`: a replica set change starts its own
+//! epoch, and finishing one needs a leader. The promises for epoch `e` are therefore always counted over the right
+//! sets.
 
 use meridian_types::{Boot, LeaderEpoch, NodeId, SetVersion, ShardId, counted};
 

@@ -29,11 +29,11 @@ impl Placement {
                 "bootstrapping a region needs a cluster UUID, a replication factor of at least 1, and a node",
             ));
         }
-        let mut ids = BTreeSet::new();
-        let mut disks = BTreeSet::new();
+        let mut seen_ids = BTreeSet::new();
+        let mut seen_disks = BTreeSet::new();
         for node in &request.nodes {
             check_join(node)?;
-            if !ids.insert(node.node) || !disks.insert(node.disk) {
+            if !seen_ids.insert(node.node) || !seen_disks.insert(node.disk) {
                 return Err(malformed(format!("node {} or its disk is listed twice", node.node)));
             }
         }
@@ -97,10 +97,10 @@ impl Placement {
         }
         let other_active_count =
             self.nodes().filter(|(id, row)| *id != node && row.state == NodeState::Active).count();
-        let replication = self.replication_factor();
+        let replication_factor = self.replication_factor();
         let hosted_shards = || self.shards.iter().filter(|(_, row)| row.members.contains(&node));
         let unmovable_shards =
-            hosted_shards().filter(|(_, row)| row.members.len().min(replication) > other_active_count);
+            hosted_shards().filter(|(_, row)| row.members.len().min(replication_factor) > other_active_count);
         if let Some((shard, row)) = unmovable_shards.min_by_key(|(_, row)| row.members.len()) {
             return Err(if row.members.len() == 1 {
                 reject(
@@ -127,19 +127,19 @@ impl Placement {
     }
 
     pub(super) fn set_replication(&mut self, replicas: u8) -> Outcome {
-        let active_count = self.nodes().filter(|(_, row)| row.state == NodeState::Active).count();
+        let active_node_count = self.nodes().filter(|(_, row)| row.state == NodeState::Active).count();
         if replicas == 0 {
             return Err(malformed(
                 "a shard needs at least one replica; three replicas tolerate the loss of any one node",
             ));
         }
-        if usize::from(replicas) > active_count.max(self.replication_factor()) {
+        if usize::from(replicas) > active_node_count.max(self.replication_factor()) {
             return Err(reject(
                 Code::NoRoom,
                 format!(
                     "a replica count of {replicas} requires at least {replicas} active nodes, but {}; \
                      add nodes first",
-                    there_are(active_count, "active node")
+                    there_are(active_node_count, "active node")
                 ),
             ));
         }
@@ -161,12 +161,12 @@ impl Placement {
         let row = self.nodes.get(&node).ok_or_else(|| node_not_found(node))?;
         let (state, disk) = (row.state, row.disk);
         if self.shards.values().any(|row| row.members == [node]) {
-            let shards = self.shards.values().filter(|row| row.members == [node]).count();
+            let sole_replica_count = self.shards.values().filter(|row| row.members == [node]).count();
             return Err(reject(
                 Code::OnlyCopy,
                 format!(
                     "node {node} has the only replica of {}; drain it and wait until its replicas have moved",
-                    counted(shards, "shard")
+                    counted(sole_replica_count, "shard")
                 ),
             ));
         }

@@ -61,8 +61,8 @@ pub struct ShardRow {
     pub members: Vec<NodeId>,
     /// A node that replicates the log but does not count towards a majority yet.
     pub learner: Option<NodeId>,
-    /// The previous replica set, until an epoch of the current one has committed a frame. Elections need a majority of
-    /// both.
+    /// The previous replica set, kept until a leader of the current set has committed a frame. Until then, elections
+    /// need a majority of both sets.
     pub previous_members: Option<Vec<NodeId>>,
     /// The epoch that the last replica set change started, or 0 if the set never changed.
     pub set_change_epoch: LeaderEpoch,
@@ -112,8 +112,8 @@ pub struct SkippedTransaction {
     /// The producer of the transaction.
     pub producer: ProducerId,
     pub first_offset: Offset,
-    /// The end of the lane when the transaction was skipped. Readers wait again for later batches, because their
-    /// arrival shows that the origin region is back.
+    /// The lane's end offset when the transaction was skipped. Readers do wait for batches after this offset, because
+    /// their arrival shows that the origin region is back.
     pub lane_end_offset: Offset,
     pub skipped_at: Timestamp,
     /// When this region learned that the skipped transaction had committed after all. `None` if it has not.

@@ -32,8 +32,8 @@ impl Placement {
         let members = sorted_members(shard, members)?;
         let row = self.require_shard(shard)?;
         check_set_version(shard, row, version)?;
-        // Allow reverting a leaderless change, because the previous set may have an electable member when the new set
-        // has none. This is safe because elections need both sets, whichever is current.
+        // Allow reverting to the previous set while the shard has no leader, because only that set may have an
+        // electable member. This is safe because elections need a majority of both sets either way.
         let is_revert = row.previous_members.as_ref() == Some(&members) && row.leader().is_none();
         if row.previous_members.is_some() && !is_revert {
             return Err(reject(
@@ -43,32 +43,35 @@ impl Placement {
                 ),
             ));
         }
-        let added: Vec<NodeId> = members.iter().filter(|node| !row.members.contains(node)).copied().collect();
-        let removed: Vec<NodeId> =
+        let added_members: Vec<NodeId> =
+            members.iter().filter(|node| !row.members.contains(node)).copied().collect();
+        let removed_members: Vec<NodeId> =
             row.members.iter().filter(|node| !members.contains(node)).copied().collect();
-        if added.len() + removed.len() != 1 {
+        if added_members.len() + removed_members.len() != 1 {
             return Err(reject(
                 Code::BadSet,
                 format!(
                     "a change must add or remove exactly one replica; this change to shard {shard} adds \
                      {} and removes {}",
-                    added.len(),
-                    removed.len()
+                    added_members.len(),
+                    removed_members.len()
                 ),
             ));
         }
-        if let Some(added) = added.first() {
-            if row.learner != Some(*added) && !is_revert {
+        if let Some(added_members) = added_members.first() {
+            if row.learner != Some(*added_members) && !is_revert {
                 return Err(reject(
                     Code::BadSet,
-                    format!("cannot make node {added} a replica of shard {shard}: the node must first copy the \
-                     shard's data as a learner (a non-voting replica); add it as the learner first"),
+                    format!(
+                        "cannot make node {added_members} a replica of shard {shard}: the node must first copy the \
+                     shard's data as a learner (a non-voting replica); add it as the learner first"
+                    ),
                 ));
             }
             if is_revert {
-                self.node(*added).ok_or_else(|| node_not_found(*added))?;
+                self.node(*added_members).ok_or_else(|| node_not_found(*added_members))?;
             } else {
-                self.check_new_member(shard, row, *added)?;
+                self.check_new_member(shard, row, *added_members)?;
             }
         }
         if row.latest_epoch.0 == u32::MAX || row.version.0 == u32::MAX {
@@ -82,8 +85,9 @@ impl Placement {
         row.latest_epoch = LeaderEpoch(row.latest_epoch.0 + 1);
         row.set_change_epoch = row.latest_epoch;
         row.previous_members = Some(std::mem::replace(&mut row.members, members));
-        row.learner = row.learner.filter(|learner| !added.contains(learner));
-        row.pending_move = row.pending_move.filter(|requested_move| !removed.contains(&requested_move.from));
+        row.learner = row.learner.filter(|learner| !added_members.contains(learner));
+        row.pending_move =
+            row.pending_move.filter(|requested_move| !removed_members.contains(&requested_move.from));
         Ok(())
     }
 

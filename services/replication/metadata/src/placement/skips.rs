@@ -1,6 +1,7 @@
-//! The open transactions of other regions that this region's readers no longer wait for.
+//! Records the open transactions of other regions that this region's readers no longer wait for.
 //!
-//! The decision is in placement because only the origin may append to a lane, and the catalog may have no majority while the origin is down.
+//! The record is in the region's placement, because only the origin may append to a lane, and the catalog may have no
+//! majority while the origin is down.
 
 use meridian_types::{Lane, Offset, ProducerId, Timestamp};
 use meridian_wire::v1;
@@ -17,13 +18,13 @@ impl Placement {
     }
 
     /// The skipped transactions of one lane, by offset.
-    pub fn skips_of(&self, lane: Lane) -> impl Iterator<Item = &SkippedTransaction> {
+    pub fn skips_in_lane(&self, lane: Lane) -> impl Iterator<Item = &SkippedTransaction> {
         self.skipped_transactions.range((lane, Offset::ZERO)..=(lane, Offset(u64::MAX))).map(|(_, skip)| skip)
     }
 
     /// The offset of a lane before which readers do not wait for open transactions.
     pub fn skipped_before(&self, lane: Lane) -> Offset {
-        self.skips_of(lane).map(|skip| skip.lane_end_offset).max().unwrap_or(Offset::ZERO)
+        self.skips_in_lane(lane).map(|skip| skip.lane_end_offset).max().unwrap_or(Offset::ZERO)
     }
 
     /// Whether a node that supports at most this feature level can apply this region's log.
@@ -58,7 +59,11 @@ impl TryFrom<v1::PlacementSkip> for SkippedTransaction {
     type Error = PlacementError;
 
     fn try_from(wire: v1::PlacementSkip) -> Result<Self, PlacementError> {
-        let lane = wire.lane.ok_or_else(|| malformed("the record of a skipped transaction is invalid: it does not specify the transaction's lane"))?;
+        let lane = wire.lane.ok_or_else(|| {
+            malformed(
+                "the record of a skipped transaction is invalid: it does not specify the transaction's lane",
+            )
+        })?;
         Ok(Self {
             lane: Lane::try_from(&lane).map_err(|error| malformed(error.to_string()))?,
             producer: ProducerId(wire.producer_id),

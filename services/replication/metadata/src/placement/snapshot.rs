@@ -19,7 +19,7 @@ const SNAPSHOT_LAYOUT_VERSION: u32 = 1;
 impl Placement {
     /// Encodes the placement. Equal states produce equal bytes, because lists are sorted by key.
     pub fn to_bytes(&self) -> Bytes {
-        let state = v1::PlacementState {
+        let wire_state = v1::PlacementState {
             version: SNAPSHOT_LAYOUT_VERSION,
             cluster_uuid: self.cluster().map_or_else(String::new, |cluster| cluster.to_string()),
             region: self.region_info.map_or(0, |info| u32::from(info.region.0)),
@@ -31,7 +31,7 @@ impl Placement {
             skips: self.skips().map(Into::into).collect(),
             has_skipped: self.has_skipped_transactions,
         };
-        state.encode_to_vec().into()
+        wire_state.encode_to_vec().into()
     }
 
     /// The inverse of [`Placement::to_bytes`].
@@ -44,56 +44,57 @@ impl Placement {
                 "the placement snapshot is damaged or was written by a newer release: {reason}"
             ))
         };
-        let state = v1::PlacementState::decode(bytes).map_err(|e| damaged_error(&e.to_string()))?;
-        if state.version != SNAPSHOT_LAYOUT_VERSION {
+        let wire_state = v1::PlacementState::decode(bytes).map_err(|e| damaged_error(&e.to_string()))?;
+        if wire_state.version != SNAPSHOT_LAYOUT_VERSION {
             return Err(UnsupportedError(format!(
                 "the placement snapshot has layout {}, but this release supports layout {SNAPSHOT_LAYOUT_VERSION}; run \
                  the newer release",
-                state.version
+                wire_state.version
             )));
         }
-        let to_unsupported = |error: PlacementError| damaged_error(&error.message);
-        let info = if state.cluster_uuid.is_empty() {
+        let to_unsupported_error = |error: PlacementError| damaged_error(&error.message);
+        let region_info = if wire_state.cluster_uuid.is_empty() {
             None
         } else {
             Some(RegionInfo {
                 cluster: ClusterUuid(
-                    parse_uuid("cluster uuid", &state.cluster_uuid).map_err(to_unsupported)?,
+                    parse_uuid("cluster uuid", &wire_state.cluster_uuid).map_err(to_unsupported_error)?,
                 ),
-                region: RegionId(narrow_int("region", state.region).map_err(to_unsupported)?),
-                replication_factor: narrow_int("replication", state.replication).map_err(to_unsupported)?,
+                region: RegionId(narrow_int("region", wire_state.region).map_err(to_unsupported_error)?),
+                replication_factor: narrow_int("replication", wire_state.replication)
+                    .map_err(to_unsupported_error)?,
             })
         };
         Ok(Self {
-            region_info: info,
-            nodes: state
+            region_info,
+            nodes: wire_state
                 .nodes
                 .into_iter()
                 .map(node_from_wire)
                 .collect::<Result<_, _>>()
-                .map_err(to_unsupported)?,
-            removed_nodes: state.removed_nodes.into_iter().map(NodeId).collect(),
-            removed_disks: state
+                .map_err(to_unsupported_error)?,
+            removed_nodes: wire_state.removed_nodes.into_iter().map(NodeId).collect(),
+            removed_disks: wire_state
                 .removed_disks
                 .iter()
                 .map(|disk| parse_uuid("disk uuid", disk).map(DiskUuid))
                 .collect::<Result<_, _>>()
-                .map_err(to_unsupported)?,
-            shards: state
+                .map_err(to_unsupported_error)?,
+            shards: wire_state
                 .shards
                 .into_iter()
                 .map(shard_from_wire)
                 .collect::<Result<_, _>>()
-                .map_err(to_unsupported)?,
-            has_skipped_transactions: state.has_skipped || !state.skips.is_empty(),
-            skipped_transactions: state
+                .map_err(to_unsupported_error)?,
+            has_skipped_transactions: wire_state.has_skipped || !wire_state.skips.is_empty(),
+            skipped_transactions: wire_state
                 .skips
                 .into_iter()
                 .map(|wire| {
                     SkippedTransaction::try_from(wire).map(|skip| ((skip.lane, skip.first_offset), skip))
                 })
                 .collect::<Result<_, _>>()
-                .map_err(to_unsupported)?,
+                .map_err(to_unsupported_error)?,
         })
     }
 }

@@ -334,9 +334,9 @@ fn applies_batch_changes_independently() {
     let mut state = placement_with_shard();
     let reply = state
         .apply(Command { changes: vec![begin_epoch(1), begin_epoch(1), elect(1, 9, 1), elect(1, 2, 1)] });
-    let codes: Vec<_> = reply.iter().map(|outcome| outcome.as_ref().err().map(|e| e.code)).collect();
+    let error_codes: Vec<_> = reply.iter().map(|outcome| outcome.as_ref().err().map(|e| e.code)).collect();
     assert_eq!(
-        codes,
+        error_codes,
         [None, Some(PlacementErrorCode::StaleEpoch), Some(PlacementErrorCode::NotMember), None]
     );
 }
@@ -362,19 +362,19 @@ fn any_change() -> impl Strategy<Value = PlacementChange> {
     let id = || (0u16..3).prop_map(shard);
     let epoch = || (0u32..9).prop_map(LeaderEpoch);
     let version = || (0u32..6).prop_map(SetVersion);
-    let set = || proptest::collection::vec((1u32..7).prop_map(NodeId), 0..5);
+    let any_replica_set = || proptest::collection::vec((1u32..7).prop_map(NodeId), 0..5);
     prop_oneof![
         2 => (0u32..7, 0u32..7).prop_map(|(id, d)| PlacementChange::JoinNode(JoinRequest { disk: disk_uuid(d), ..join_request(id) })),
         1 => node().prop_map(|node| PlacementChange::Drain { node }),
         1 => node().prop_map(|node| PlacementChange::Undrain { node }),
         1 => node().prop_map(|node| PlacementChange::RemoveNode { node }),
-        2 => (id(), set()).prop_map(|(shard, members)| PlacementChange::CreateShard { shard, members }),
+        2 => (id(), any_replica_set()).prop_map(|(shard, members)| PlacementChange::CreateShard { shard, members }),
         4 => (id(), epoch()).prop_map(|(shard, epoch)| PlacementChange::BeginEpoch { shard, epoch }),
         6 => (id(), epoch(), node(), 1u64..3)
             .prop_map(|(shard, epoch, node, boot)| PlacementChange::Elect { shard, epoch, node, boot: Boot(boot) }),
         6 => (id(), version(), proptest::option::of(node()))
             .prop_map(|(shard, version, node)| PlacementChange::SetLearner { shard, version, node }),
-        8 => (id(), version(), set()).prop_map(|(shard, version, members)| PlacementChange::ChangeReplicaSet { shard, version, members }),
+        8 => (id(), version(), any_replica_set()).prop_map(|(shard, version, members)| PlacementChange::ChangeReplicaSet { shard, version, members }),
         4 => (id(), epoch()).prop_map(|(shard, epoch)| PlacementChange::FinishSetChange { shard, epoch }),
         2 => (id(), node(), node()).prop_map(|(shard, from, to)| PlacementChange::Move { shard, from, to }),
         1 => id().prop_map(|shard| PlacementChange::CancelMove { shard }),
@@ -406,9 +406,9 @@ proptest! {
         }
         prop_assert_eq!(direct_state.snapshot(), encoded_state.snapshot());
         prop_assert_eq!(direct_state.snapshot(), snapshotted_state.snapshot());
-        let restored = Placement::restore(&direct_state.snapshot()).unwrap();
-        prop_assert_eq!(&restored, &direct_state);
-        prop_assert_eq!(restored.snapshot(), direct_state.snapshot());
+        let restored_state = Placement::restore(&direct_state.snapshot()).unwrap();
+        prop_assert_eq!(&restored_state, &direct_state);
+        prop_assert_eq!(restored_state.snapshot(), direct_state.snapshot());
         for (_, row) in direct_state.shards() {
             prop_assert!(!row.members.is_empty() && row.members.is_sorted_by(|a, b| a < b));
             prop_assert!(row.voters().iter().all(|node| direct_state.node(*node).is_some()));

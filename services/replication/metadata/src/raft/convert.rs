@@ -55,9 +55,12 @@ fn membership_from_wire(wire: v1::RaftMembership) -> Result<Membership, InvalidM
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(configs, nodes)
-        .map_err(|_| InvalidMessageError("the Raft membership is invalid: it has an empty set of voters, or a voter that is not in its \
-         list of nodes"))
+    Membership::new(configs, nodes).map_err(|_| {
+        InvalidMessageError(
+            "the Raft membership is invalid: it has an empty set of voters, or a voter that is not in its \
+         list of nodes",
+        )
+    })
 }
 
 pub(crate) fn entry_to_wire(entry: &Entry) -> v1::RaftEntry {
@@ -70,7 +73,9 @@ pub(crate) fn entry_to_wire(entry: &Entry) -> v1::RaftEntry {
 }
 
 pub(crate) fn entry_from_wire(wire: v1::RaftEntry) -> Result<Entry, InvalidMessageError> {
-    let log_id = log_id_from_wire(&wire.log_id.ok_or(InvalidMessageError("a Raft log entry is invalid: it has no log id"))?);
+    let log_id = log_id_from_wire(
+        &wire.log_id.ok_or(InvalidMessageError("a Raft log entry is invalid: it has no log id"))?,
+    );
     let payload = match wire.payload.ok_or(InvalidMessageError("the entry has no payload"))? {
         Payload::Blank(_) => EntryPayload::Blank,
         Payload::Command(command) => EntryPayload::Normal(CommandBytes(command)),

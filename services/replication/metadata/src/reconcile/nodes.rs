@@ -49,22 +49,22 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
     }
     changes.removal_steps =
         replaced_nodes(catalog, placement).filter_map(|node| next_removal_step(placement, node)).collect();
-    // Remove a replaced node that stores unplaced data only while it is unreachable, because removal abandons that
-    // data.
+    // If a replaced node stores a shard that has no replica set yet, remove the node only while it is unreachable,
+    // because removal abandons that shard's data.
     let is_reachable = |node| view.members.get(&node).is_some_and(|state| *state != MemberState::Unreachable);
-    let holders =
+    let past_shard_holders =
         || catalog.region(info.region).map(|region| region.past_shard_holders()).unwrap_or_default();
     changes.removal_steps.retain(|change| match *change {
         PlacementChange::RemoveNode { node } if is_reachable(node) => {
-            check_removal(&holders(), placement, node).is_ok()
+            check_removal(&past_shard_holders(), placement, node).is_ok()
         }
         _ => true,
     });
     changes
 }
 
-/// Checks that a node stores no shard from before a restore that still lacks a replica set. Placement does not know of
-/// such data, so it would accept the removal.
+/// Checks that removing a node loses no data from before a restore. Placement does not know who stores a past shard
+/// until that shard has a replica set, so it would accept the removal.
 ///
 /// `holders` is [`crate::catalog::RegionRow::past_shard_holders`]. A stale `placement` is safe, because a shard never
 /// loses its replica set.
@@ -103,8 +103,8 @@ fn next_removal_step(placement: &Placement, node: NodeId) -> Option<PlacementCha
     if placement.node(node)?.state != NodeState::Draining {
         return Some(PlacementChange::Drain { node });
     }
-    let is_used = placement.shards().any(|(_, row)| row.involves_node(node));
-    (!is_used).then_some(PlacementChange::RemoveNode { node })
+    let has_replicas = placement.shards().any(|(_, row)| row.involves_node(node));
+    (!has_replicas).then_some(PlacementChange::RemoveNode { node })
 }
 
 #[cfg(test)]
@@ -255,7 +255,7 @@ mod tests {
     fn restored_region() -> (Catalog, Placement) {
         let mut seqs = vec![Seq::ZERO; 16];
         seqs[0] = Seq(7);
-        let past = PastIncarnation {
+        let past_incarnation = PastIncarnation {
             origin: PAST_SHARD.origin,
             remote_seqs: vec![Seq::ZERO; 16],
             node_seqs: [(NodeId(3), seqs)].into(),
@@ -265,7 +265,7 @@ mod tests {
             incarnation: Incarnation(1),
             voters: vec![NodeId(1), NodeId(3)],
             lost_nodes: vec![NodeId(1)],
-            past_incarnations: vec![past],
+            past_incarnations: vec![past_incarnation],
         };
         let mut catalog = Catalog::default();
         for change in [
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_removing_holder_of_unplaced_shards() {
+    fn rejects_removing_node_that_stores_unplaced_shards() {
         let (catalog, mut placement) = restored_region();
         let holders = catalog.region(RegionId(1)).unwrap().past_shard_holders();
         let error = check_removal(&holders, &placement, NodeId(3)).unwrap_err();
@@ -307,14 +307,17 @@ mod tests {
     }
 
     #[test]
-    fn removes_replaced_holder_only_while_unreachable() {
+    fn removes_replaced_node_with_data_only_while_unreachable() {
         let (catalog, placement) = restored_region();
-        let leaves = |state| {
+        let removal_steps_for = |state| {
             let view = LeaderView { members: BTreeMap::from([(NodeId(3), state)]), ..LeaderView::default() };
             required_node_changes(&catalog, &placement, &view).removal_steps
         };
-        assert_eq!(leaves(MemberState::CaughtUp), []);
-        assert_eq!(leaves(MemberState::Lagging), []);
-        assert_eq!(leaves(MemberState::Unreachable), [PlacementChange::RemoveNode { node: NodeId(3) }]);
+        assert_eq!(removal_steps_for(MemberState::CaughtUp), []);
+        assert_eq!(removal_steps_for(MemberState::Lagging), []);
+        assert_eq!(
+            removal_steps_for(MemberState::Unreachable),
+            [PlacementChange::RemoveNode { node: NodeId(3) }]
+        );
     }
 }

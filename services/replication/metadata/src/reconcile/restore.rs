@@ -17,11 +17,11 @@ pub fn required_restore(
     statuses: &BTreeMap<NodeId, QuorumStatus>,
 ) -> Option<RestoreRegion> {
     let lost_nodes = catalog.replaced_nodes(region);
-    let row = catalog.region_by_name(region)?;
+    let region_row = catalog.region_by_name(region)?;
     let statuses_with_voters: Vec<&QuorumStatus> =
         statuses.values().filter(|status| !status.voter_sets.is_empty()).collect();
-    // A Raft leader that has lost its majority keeps sending heartbeats, so its followers and learners keep naming it. Only the
-    // leader knows whether a majority responds, so its own report overrides theirs.
+    // A Raft leader that has lost its majority keeps sending heartbeats, so its followers still report it as leader.
+    // Only the leader knows whether a majority responds, so its own report overrides theirs.
     let is_leading =
         |node: NodeId| statuses.get(&node).is_none_or(|self_report| self_report.leader == Some(node));
     let has_leader = statuses.values().filter_map(|status| status.leader).any(is_leading);
@@ -34,25 +34,26 @@ pub fn required_restore(
     let voters = match statuses_with_voters.first() {
         // The catalog checks only one voter set, so pass the one that lost its majority.
         Some(status) => {
-            let mut sets = status.voter_sets.iter();
-            sets.find(|set| set.difference(&lost_nodes).count() <= set.len() / 2)?.clone()
+            let mut voter_sets = status.voter_sets.iter();
+            voter_sets.find(|set| set.difference(&lost_nodes).count() <= set.len() / 2)?.clone()
         }
-        // The region was restored, and lost a majority of its founders before they bootstrapped it.
-        None if !row.founders.is_empty() => {
-            let founders: BTreeSet<NodeId> = row.founders.iter().copied().collect();
+        // The region was restored earlier, and then lost a majority of its founders before they bootstrapped its
+        // placement.
+        None if !region_row.founders.is_empty() => {
+            let founders: BTreeSet<NodeId> = region_row.founders.iter().copied().collect();
             Some(founders).filter(|set| set.difference(&lost_nodes).count() <= set.len() / 2)?
         }
         // No former member remains, so take the nodes that are not replacements as the voters.
         None => {
             let original_nodes =
-                catalog.nodes().filter(|node| node.region == row.id && node.replaces.is_none());
+                catalog.nodes().filter(|node| node.region == region_row.id && node.replaces.is_none());
             let original_ids: BTreeSet<NodeId> = original_nodes.map(|node| node.id).collect();
             Some(original_ids).filter(|original_ids| original_ids.is_subset(&lost_nodes))?
         }
     };
     Some(RestoreRegion {
-        region: row.id,
-        incarnation: row.incarnation,
+        region: region_row.id,
+        incarnation: region_row.incarnation,
         voters: voters.into_iter().collect(),
         lost_nodes: lost_nodes.into_iter().collect(),
         past_incarnations: Vec::new(),
@@ -83,12 +84,12 @@ pub fn required_shard_restore(
         |set: &&Vec<NodeId>| 2 * set.iter().filter(|id| !lost_nodes.contains(id)).count() <= set.len();
     // Ignore mirrored shards, which can be fetched again from their origin.
     let local_shards = placement.shards().filter(|(shard, _)| shard.origin.region == row.id);
-    let mut sets =
+    let mut voter_sets =
         local_shards.flat_map(|(_, row)| std::iter::once(&row.members).chain(&row.previous_members));
     Some(RestoreRegion {
         region: row.id,
         incarnation: row.incarnation,
-        voters: sets.find(has_lost_majority)?.clone(),
+        voters: voter_sets.find(has_lost_majority)?.clone(),
         lost_nodes: lost_nodes.into_iter().collect(),
         past_incarnations: Vec::new(),
     })

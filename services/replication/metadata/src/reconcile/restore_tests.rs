@@ -26,27 +26,32 @@ fn restore_for(catalog: &Catalog, region: &RegionName, statuses: &[QuorumStatus]
 #[test]
 fn leader_without_majority_does_not_block_restore() {
     let mut catalog = bootstrapped_catalog();
-    let us = RegionName::new("r1").unwrap();
+    let us_region = RegionName::new("r1").unwrap();
     for (id, replaces) in [(11, None), (12, None), (21, Some(1)), (22, Some(11))] {
-        let row = NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 1) };
-        catalog.apply(command_at(9, Change::RegisterNode(row))).unwrap();
+        let node = NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 1) };
+        catalog.apply(command_at(9, Change::RegisterNode(node))).unwrap();
     }
     let voters = [1, 11, 12].map(NodeId);
-    let with_leader =
+    let status_with_leader =
         |leader: Option<u32>| QuorumStatus { voter_sets: vec![voters.into()], leader: leader.map(NodeId) };
 
     // Node 12 was the leader when the others died. It added node 21 as a learner and still sends it heartbeats.
-    let restore =
-        restore_for(&catalog, &us, &[with_leader(None), with_leader(Some(12)), QuorumStatus::default()])
-            .unwrap();
+    let restore = restore_for(
+        &catalog,
+        &us_region,
+        &[status_with_leader(None), status_with_leader(Some(12)), QuorumStatus::default()],
+    )
+    .unwrap();
     assert_eq!(restore.voters, voters);
     assert_eq!(restore.lost_nodes, [NodeId(1), NodeId(11)]);
 
-    let leader_confirmed = [with_leader(Some(12)), with_leader(Some(12)), QuorumStatus::default()];
-    assert_eq!(restore_for(&catalog, &us, &leader_confirmed), None, "a majority responds to node 12");
-    let replaced_leader_statuses = [with_leader(None), with_leader(Some(11)), QuorumStatus::default()];
+    let leader_confirmed =
+        [status_with_leader(Some(12)), status_with_leader(Some(12)), QuorumStatus::default()];
+    assert_eq!(restore_for(&catalog, &us_region, &leader_confirmed), None, "a majority responds to node 12");
+    let replaced_leader_statuses =
+        [status_with_leader(None), status_with_leader(Some(11)), QuorumStatus::default()];
     assert_eq!(
-        restore_for(&catalog, &us, &replaced_leader_statuses),
+        restore_for(&catalog, &us_region, &replaced_leader_statuses),
         None,
         "node 11 is running and may have a majority"
     );
@@ -55,77 +60,90 @@ fn leader_without_majority_does_not_block_restore() {
 #[test]
 fn restores_once_every_known_voter_set_lost_majority() {
     let mut catalog = bootstrapped_catalog();
-    let us = RegionName::new("r1").unwrap();
-    let set = |ids: &[u32]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
-    let with_voters = |ids: &[u32]| QuorumStatus { voter_sets: vec![set(ids)], leader: None };
-    let no_members = QuorumStatus::default();
+    let us_region = RegionName::new("r1").unwrap();
+    let to_node_set = |ids: &[u32]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
+    let status_with_voters = |ids: &[u32]| QuorumStatus { voter_sets: vec![to_node_set(ids)], leader: None };
+    let empty_status = QuorumStatus::default();
     let add_node = |catalog: &mut Catalog, id: u32, replaces: Option<u32>| {
-        let row = NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 1) };
-        catalog.apply(command_at(9, Change::RegisterNode(row))).unwrap();
+        let node = NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 1) };
+        catalog.apply(command_at(9, Change::RegisterNode(node))).unwrap();
     };
     for id in [11, 12] {
         add_node(&mut catalog, id, None);
     }
-    assert_eq!(restore_for(&catalog, &us, &[with_voters(&[1, 11, 12])]), None);
-    assert_eq!(restore_for(&catalog, &us, &[]), None);
+    assert_eq!(restore_for(&catalog, &us_region, &[status_with_voters(&[1, 11, 12])]), None);
+    assert_eq!(restore_for(&catalog, &us_region, &[]), None);
     add_node(&mut catalog, 21, Some(1));
     assert_eq!(
-        restore_for(&catalog, &us, &[with_voters(&[1, 11, 12])]),
+        restore_for(&catalog, &us_region, &[status_with_voters(&[1, 11, 12])]),
         None,
         "two of three are left: placement sees to it"
     );
     assert_eq!(
-        restore_for(&catalog, &us, std::slice::from_ref(&no_members)),
+        restore_for(&catalog, &us_region, std::slice::from_ref(&empty_status)),
         None,
         "11 and 12 took part, and are not lost"
     );
     add_node(&mut catalog, 22, Some(11));
-    assert_eq!(catalog.remaining_nodes(&us), set(&[12, 21, 22]));
-    let restore =
-        restore_for(&catalog, &us, &[with_voters(&[1, 11, 12]), no_members.clone(), no_members.clone()])
-            .unwrap();
+    assert_eq!(catalog.remaining_nodes(&us_region), to_node_set(&[12, 21, 22]));
+    let restore = restore_for(
+        &catalog,
+        &us_region,
+        &[status_with_voters(&[1, 11, 12]), empty_status.clone(), empty_status.clone()],
+    )
+    .unwrap();
     assert_eq!(
         (&restore.lost_nodes[..], &restore.voters[..]),
         (&[NodeId(1), NodeId(11)][..], &[NodeId(1), NodeId(11), NodeId(12)][..])
     );
     // Node 12 was down while nodes 21 and 22 became voters, so its view is stale.
-    let stale_statuses = [with_voters(&[1, 11, 12]), with_voters(&[12, 21, 22]), with_voters(&[12, 21, 22])];
-    assert_eq!(restore_for(&catalog, &us, &stale_statuses), None);
-    let with_live_leader = QuorumStatus { leader: Some(NodeId(11)), ..with_voters(&[1, 11, 12]) };
-    assert_eq!(restore_for(&catalog, &us, &[with_live_leader]), None, "somebody leads: it is not lost");
-    let joint_status =
-        QuorumStatus { voter_sets: vec![set(&[1, 11, 12]), set(&[1, 11, 12, 21, 22])], leader: None };
+    let stale_statuses = [
+        status_with_voters(&[1, 11, 12]),
+        status_with_voters(&[12, 21, 22]),
+        status_with_voters(&[12, 21, 22]),
+    ];
+    assert_eq!(restore_for(&catalog, &us_region, &stale_statuses), None);
+    let with_live_leader = QuorumStatus { leader: Some(NodeId(11)), ..status_with_voters(&[1, 11, 12]) };
     assert_eq!(
-        restore_for(&catalog, &us, &[joint_status]).unwrap().voters,
+        restore_for(&catalog, &us_region, &[with_live_leader]),
+        None,
+        "somebody leads: it is not lost"
+    );
+    let joint_status = QuorumStatus {
+        voter_sets: vec![to_node_set(&[1, 11, 12]), to_node_set(&[1, 11, 12, 21, 22])],
+        leader: None,
+    };
+    assert_eq!(
+        restore_for(&catalog, &us_region, &[joint_status]).unwrap().voters,
         [NodeId(1), NodeId(11), NodeId(12)]
     );
 
-    let holder_ids = |new_nodes: &[u32]| -> Vec<u32> {
-        catalog.nodes_to_query(&restore, &set(new_nodes)).iter().map(|row| row.id.0).collect()
+    let queried_node_ids = |new_nodes: &[u32]| -> Vec<u32> {
+        catalog.nodes_to_query(&restore, &to_node_set(new_nodes)).iter().map(|node| node.id.0).collect()
     };
-    assert_eq!((holder_ids(&[21, 22]), holder_ids(&[22])), (vec![2, 12], vec![2, 12, 21]));
+    assert_eq!((queried_node_ids(&[21, 22]), queried_node_ids(&[22])), (vec![2, 12], vec![2, 12, 21]));
     catalog.apply(command_at(9, Change::RestoreRegion(restore.clone()))).unwrap();
-    assert_eq!(restore_for(&catalog, &us, &[with_voters(&[1, 11, 12])]), None, "done");
+    assert_eq!(restore_for(&catalog, &us_region, &[status_with_voters(&[1, 11, 12])]), None, "done");
 
     // Two founders of the new incarnation are lost before they bootstrap it.
-    assert_eq!(catalog.region_by_name(&us).unwrap().founders, [NodeId(12), NodeId(21), NodeId(22)]);
+    assert_eq!(catalog.region_by_name(&us_region).unwrap().founders, [NodeId(12), NodeId(21), NodeId(22)]);
     add_node(&mut catalog, 31, Some(21));
-    let no_reports = [no_members.clone(), no_members.clone()];
-    assert_eq!(restore_for(&catalog, &us, &no_reports), None, "two of three can found it");
+    let empty_statuses = [empty_status.clone(), empty_status.clone()];
+    assert_eq!(restore_for(&catalog, &us_region, &empty_statuses), None, "two of three can found it");
     add_node(&mut catalog, 32, Some(22));
-    let second_restore = restore_for(&catalog, &us, &no_reports).unwrap();
+    let second_restore = restore_for(&catalog, &us_region, &empty_statuses).unwrap();
     assert_eq!(second_restore.voters, [NodeId(12), NodeId(21), NodeId(22)]);
 }
 
 #[test]
 fn restores_if_only_a_shard_lost_majority() {
     let mut catalog = bootstrapped_catalog();
-    let us = RegionName::new("r1").unwrap();
-    let set = |ids: &[u32]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
+    let us_region = RegionName::new("r1").unwrap();
+    let to_node_set = |ids: &[u32]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
     let add_node = |catalog: &mut Catalog, placement: &mut Placement, id: u32, replaces: Option<u32>| {
-        let row = NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 1) };
-        let NodeRow { disk, peer_address, client_address, .. } = row.clone();
-        catalog.apply(command_at(9, Change::RegisterNode(row))).unwrap();
+        let node = NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 1) };
+        let NodeRow { disk, peer_address, client_address, .. } = node.clone();
+        catalog.apply(command_at(9, Change::RegisterNode(node))).unwrap();
         let join = JoinRequest { node: NodeId(id), disk, peer_address, client_address };
         match placement.region_info() {
             Some(_) => placement.apply_change(placement::PlacementChange::JoinNode(join)).unwrap(),
@@ -158,17 +176,25 @@ fn restores_if_only_a_shard_lost_majority() {
             .unwrap();
     }
     add_node(&mut catalog, &mut placement, 21, Some(11));
-    assert_eq!(required_shard_restore(&catalog, &us, &placement, &set(&[11])), None, "placement empties it");
+    assert_eq!(
+        required_shard_restore(&catalog, &us_region, &placement, &to_node_set(&[11])),
+        None,
+        "placement empties it"
+    );
     let placement_before = placement.clone();
     add_node(&mut catalog, &mut placement, 22, Some(12));
-    assert_eq!(required_shard_restore(&catalog, &us, &placement, &set(&[11])), None, "node 12 is reachable");
-    let unreachable = set(&[11, 12, 15]);
     assert_eq!(
-        required_shard_restore(&catalog, &us, &placement_before, &unreachable),
+        required_shard_restore(&catalog, &us_region, &placement, &to_node_set(&[11])),
+        None,
+        "node 12 is reachable"
+    );
+    let unreachable = to_node_set(&[11, 12, 15]);
+    assert_eq!(
+        required_shard_restore(&catalog, &us_region, &placement_before, &unreachable),
         None,
         "node 22 is not there yet"
     );
-    let restore = required_shard_restore(&catalog, &us, &placement, &unreachable).unwrap();
+    let restore = required_shard_restore(&catalog, &us_region, &placement, &unreachable).unwrap();
     assert_eq!(restore.voters, [NodeId(11), NodeId(12), NodeId(13)]);
     assert_eq!(restore.lost_nodes, [NodeId(11), NodeId(12)], "node 15 may come back");
     let (mut other_catalog, mut other_placement) = (catalog.clone(), placement_before);
@@ -176,20 +202,20 @@ fn restores_if_only_a_shard_lost_majority() {
         add_node(&mut other_catalog, &mut other_placement, id, Some(id - 10));
     }
     assert_eq!(
-        required_shard_restore(&other_catalog, &us, &other_placement, &set(&[14, 15])),
+        required_shard_restore(&other_catalog, &us_region, &other_placement, &to_node_set(&[14, 15])),
         None,
         "only a copy lost its majority"
     );
     catalog.apply(command_at(9, Change::RestoreRegion(restore))).unwrap();
-    assert_eq!(catalog.region_by_name(&us).unwrap().founders.len(), 6);
+    assert_eq!(catalog.region_by_name(&us_region).unwrap().founders.len(), 6);
 }
 
 #[test]
 fn restores_if_all_original_nodes_are_lost() {
     let mut catalog = bootstrapped_catalog();
-    let us = RegionName::new("r1").unwrap();
-    let row = NodeRow { replaces: Some(NodeId(1)), ..node_row(21, 1) };
-    catalog.apply(command_at(9, Change::RegisterNode(row))).unwrap();
-    let restore = restore_for(&catalog, &us, &[QuorumStatus::default()]).unwrap();
+    let us_region = RegionName::new("r1").unwrap();
+    let node = NodeRow { replaces: Some(NodeId(1)), ..node_row(21, 1) };
+    catalog.apply(command_at(9, Change::RegisterNode(node))).unwrap();
+    let restore = restore_for(&catalog, &us_region, &[QuorumStatus::default()]).unwrap();
     assert_eq!((restore.voters, restore.lost_nodes), (vec![NodeId(1)], vec![NodeId(1)]));
 }

@@ -39,7 +39,7 @@ const SECTOR_BYTES: usize = 512;
 
 /// The open anchor file, which records the Raft vote and how much of the log must exist.
 #[derive(Debug)]
-pub(crate) struct Anchor {
+pub(crate) struct AnchorFile {
     path: PathBuf,
     file: Box<dyn SlotFile>,
     state: RaftAnchor,
@@ -69,7 +69,7 @@ impl SlotFile for File {
     }
 }
 
-impl Anchor {
+impl AnchorFile {
     /// Creates and syncs the file atomically.
     pub(crate) fn create(path: &Path, mut state: RaftAnchor) -> Result<Self, StoreError> {
         let io_error = || StoreError::io(path);
@@ -106,7 +106,7 @@ impl Anchor {
 
     /// Reads the anchor file read-only, so that it works while another process owns the store. `None` if the file does
     /// not exist.
-    pub(crate) fn peek(path: &Path) -> Result<Option<RaftAnchor>, StoreError> {
+    pub(crate) fn read_state_only(path: &Path) -> Result<Option<RaftAnchor>, StoreError> {
         match File::open(path) {
             Ok(file) => Self::read(path, Box::new(file)).map(|anchor| Some(anchor.state)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -143,32 +143,33 @@ impl Anchor {
         Ok(Self { path: path.to_owned(), file, state })
     }
 
-    /// Rewrites both slots, because their contents may so far exist only in the page cache. The older slot goes first,
-    /// so that the generations on disk never drift further apart.
+    /// Rewrites both slots of the anchor file, because their contents may exist only in the page cache. The older slot
+    /// goes first, so that the two slots' write counters on disk stay consecutive.
     pub(crate) fn rewrite_slots(&self) -> Result<(), StoreError> {
         let slots = self.file.read().map_err(StoreError::io(&self.path))?;
         for generation in [self.state.generation + 1, self.state.generation] {
             let byte_offset = (generation % 2) as usize * SLOT_BYTES;
             self.write_slot(&slots[byte_offset..byte_offset + SLOT_BYTES], byte_offset as u64)?;
         }
-        // Sync the directory entry too, in case the process was killed before it did.
+        // Sync the directory too, in case the process that created the file was killed before syncing it.
         sync_parent_dir(&self.path)
     }
 
     fn write_slot(&self, slot: &[u8], byte_offset: u64) -> Result<(), StoreError> {
         // Keep the write's error kind, because a write that fails for lack of space can be retried.
         self.file.write(slot, byte_offset).map_err(StoreError::io(&self.path))?;
-        // Drop the sync's error kind so that nothing retries, because the disk's contents are unknown after a failed
-        // sync.
-        let sync = self.file.sync().map_err(|error| io::Error::other(error.to_string()));
-        sync.map_err(StoreError::io(&self.path))
+        // Hide the error kind of a failed sync so that no caller retries, because the disk's contents are then
+        // unknown.
+        let sync_result = self.file.sync().map_err(|error| io::Error::other(error.to_string()));
+        sync_result.map_err(StoreError::io(&self.path))
     }
 
     pub(crate) fn state(&self) -> &RaftAnchor {
         &self.state
     }
 
-    /// Applies `change` and syncs it. After an error the process must exit, because the disk's contents are unknown.
+    /// Applies `change` to the stored state and syncs the file. After an error the process must exit, because the
+    /// disk's contents are unknown.
     pub(crate) fn update(&mut self, change: impl FnOnce(&mut RaftAnchor)) -> Result<(), StoreError> {
         let mut next_state = self.state.clone();
         change(&mut next_state);
@@ -190,8 +191,8 @@ pub(crate) fn sync_parent_dir(path: &Path) -> Result<(), StoreError> {
 }
 
 fn encode_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
-    let body = state.encode_to_vec();
-    if SLOT_HEADER_BYTES + body.len() > SECTOR_BYTES {
+    let encoded_state = state.encode_to_vec();
+    if SLOT_HEADER_BYTES + encoded_state.len() > SECTOR_BYTES {
         return Err(StoreError::Io {
             path: path.to_owned(),
             source: std::io::Error::other("internal error: the Raft state does not fit in one disk sector"),
@@ -200,8 +201,8 @@ fn encode_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
     let mut slot = vec![0; SLOT_BYTES];
     slot[..8].copy_from_slice(ANCHOR_MAGIC);
     slot[8..12].copy_from_slice(&ANCHOR_FORMAT_VERSION.to_le_bytes());
-    slot[12..16].copy_from_slice(&(body.len() as u32).to_le_bytes());
-    slot[SLOT_HEADER_BYTES..SLOT_HEADER_BYTES + body.len()].copy_from_slice(&body);
+    slot[12..16].copy_from_slice(&(encoded_state.len() as u32).to_le_bytes());
+    slot[SLOT_HEADER_BYTES..SLOT_HEADER_BYTES + encoded_state.len()].copy_from_slice(&encoded_state);
     let crc = crc32c::crc32c(&slot);
     slot[CRC_RANGE].copy_from_slice(&crc.to_le_bytes());
     Ok(slot)
@@ -216,11 +217,11 @@ fn decode_slot(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
             slot[byte_offset + 3],
         ])
     };
-    let damaged = |reason: &str| StoreError::damaged(path, reason);
+    let damaged_error = |reason: &str| StoreError::damaged(path, reason);
     let mut slot_without_crc = slot.to_vec();
     slot_without_crc[CRC_RANGE].fill(0);
     if &slot[..8] != ANCHOR_MAGIC || crc32c::crc32c(&slot_without_crc) != read_u32(CRC_RANGE.start) {
-        return Err(damaged("a slot fails its checksum"));
+        return Err(damaged_error("a slot fails its checksum"));
     }
     if read_u32(8) != ANCHOR_FORMAT_VERSION {
         return Err(StoreError::NewerVersion {
@@ -230,8 +231,8 @@ fn decode_slot(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
     }
     let body = slot
         .get(SLOT_HEADER_BYTES..SLOT_HEADER_BYTES + read_u32(12) as usize)
-        .ok_or_else(|| damaged("a stored copy of the Raft state has an invalid length"))?;
-    RaftAnchor::decode(body).map_err(|error| damaged(&error.to_string()))
+        .ok_or_else(|| damaged_error("a stored copy of the Raft state has an invalid length"))?;
+    RaftAnchor::decode(body).map_err(|error| damaged_error(&error.to_string()))
 }
 
 #[cfg(test)]
@@ -252,13 +253,13 @@ mod tests {
     fn reopened_anchor_has_latest_vote() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("anchor");
-        assert!(Anchor::open(&path).unwrap().is_none());
-        let mut anchor = Anchor::create(&path, RaftAnchor { node: 7, ..RaftAnchor::default() }).unwrap();
+        assert!(AnchorFile::open(&path).unwrap().is_none());
+        let mut anchor = AnchorFile::create(&path, RaftAnchor { node: 7, ..RaftAnchor::default() }).unwrap();
         for term in 1..5 {
             anchor.update(|state| state.vote = vote(term)).unwrap();
-            let reopened = Anchor::open(&path).unwrap().unwrap();
-            assert_eq!(reopened.state(), anchor.state());
-            assert_eq!(reopened.state().vote, vote(term));
+            let reopened_anchor = AnchorFile::open(&path).unwrap().unwrap();
+            assert_eq!(reopened_anchor.state(), anchor.state());
+            assert_eq!(reopened_anchor.state().vote, vote(term));
         }
     }
 
@@ -290,11 +291,11 @@ mod tests {
 
         fn sync(&self) -> io::Result<()> {
             let state = &mut *self.0.lock();
-            let dirty = std::mem::take(&mut state.dirty_sectors);
+            let dirty_sectors = std::mem::take(&mut state.dirty_sectors);
             if std::mem::take(&mut state.fail_next_sync) {
                 return Err(io::Error::other("EIO"));
             }
-            for byte_offset in dirty {
+            for byte_offset in dirty_sectors {
                 state.disk[byte_offset..byte_offset + SECTOR_BYTES]
                     .copy_from_slice(&state.cache[byte_offset..byte_offset + SECTOR_BYTES]);
             }
@@ -306,23 +307,23 @@ mod tests {
     fn rewrite_persists_vote_after_failed_sync() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("anchor");
-        let mut anchor = Anchor::create(&path, RaftAnchor { node: 7, ..RaftAnchor::default() }).unwrap();
+        let mut anchor = AnchorFile::create(&path, RaftAnchor { node: 7, ..RaftAnchor::default() }).unwrap();
         anchor.update(|state| state.vote = vote(1)).unwrap();
         for term in 2..4 {
             let bytes = std::fs::read(&path).unwrap();
             let file = FakeFile::default();
             *file.0.lock() = FakeFileState { cache: bytes.clone(), disk: bytes, ..FakeFileState::default() };
-            let open = || Anchor::read(&path, Box::new(file.clone())).unwrap();
+            let open = || AnchorFile::read(&path, Box::new(file.clone())).unwrap();
 
             file.0.lock().fail_next_sync = true;
             assert!(open().update(|state| state.vote = vote(term)).is_err(), "and the process ends");
-            let reopened = open();
-            assert_eq!(reopened.state().vote, vote(term), "the cache has it");
-            reopened.rewrite_slots().unwrap();
+            let reopened_anchor = open();
+            assert_eq!(reopened_anchor.state().vote, vote(term), "the cache has it");
+            reopened_anchor.rewrite_slots().unwrap();
             // After a power loss only the disk's contents would remain.
             let state = &mut *file.0.lock();
             assert_eq!(state.disk, state.cache);
-            // Advance, so that the next iteration tests the other slot.
+            // Write another vote, so that the next iteration tests the file's other slot.
             anchor.update(|state| state.vote = vote(term)).unwrap();
         }
     }
@@ -331,40 +332,40 @@ mod tests {
     fn rejects_bit_flips_truncation_and_lost_writes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("anchor");
-        let mut anchor = Anchor::create(&path, RaftAnchor { node: 7, ..RaftAnchor::default() }).unwrap();
-        let mut versions = vec![std::fs::read(&path).unwrap()];
+        let mut anchor = AnchorFile::create(&path, RaftAnchor { node: 7, ..RaftAnchor::default() }).unwrap();
+        let mut file_versions = vec![std::fs::read(&path).unwrap()];
         for term in 1..5 {
             anchor.update(|state| state.vote = vote(term)).unwrap();
-            versions.push(std::fs::read(&path).unwrap());
+            file_versions.push(std::fs::read(&path).unwrap());
         }
-        let intact_bytes = versions.last().unwrap().clone();
+        let intact_bytes = file_versions.last().unwrap().clone();
         let assert_damaged = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
-            assert!(matches!(Anchor::open(&path), Err(StoreError::Damaged { .. })));
+            assert!(matches!(AnchorFile::open(&path), Err(StoreError::Damaged { .. })));
             assert_eq!(std::fs::read(&path).unwrap(), bytes);
         };
         for byte_offset in 0..intact_bytes.len() {
-            let mut corrupted = intact_bytes.clone();
-            corrupted[byte_offset] ^= 1 << (byte_offset % 8);
-            assert_damaged(&corrupted);
+            let mut corrupted_bytes = intact_bytes.clone();
+            corrupted_bytes[byte_offset] ^= 1 << (byte_offset % 8);
+            assert_damaged(&corrupted_bytes);
         }
         for length in [0, 1, SLOT_BYTES, intact_bytes.len() - 1] {
             assert_damaged(&intact_bytes[..length]);
         }
         // Write 4 never reached the disk but write 5 did, so the slots hold writes 2 and 5.
-        let mut lost_write = intact_bytes.clone();
-        lost_write[..SLOT_BYTES].copy_from_slice(&versions[1][..SLOT_BYTES]);
-        assert_damaged(&lost_write);
-        let mut duplicated = intact_bytes.clone();
-        duplicated.copy_within(..SLOT_BYTES, SLOT_BYTES);
-        assert_damaged(&duplicated);
+        let mut lost_write_bytes = intact_bytes.clone();
+        lost_write_bytes[..SLOT_BYTES].copy_from_slice(&file_versions[1][..SLOT_BYTES]);
+        assert_damaged(&lost_write_bytes);
+        let mut duplicated_slot_bytes = intact_bytes.clone();
+        duplicated_slot_bytes.copy_within(..SLOT_BYTES, SLOT_BYTES);
+        assert_damaged(&duplicated_slot_bytes);
     }
 
     #[test]
     fn rejects_anchor_with_newer_format_version() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("anchor");
-        Anchor::create(&path, RaftAnchor::default()).unwrap();
+        AnchorFile::create(&path, RaftAnchor::default()).unwrap();
         let mut bytes = std::fs::read(&path).unwrap();
         for slot in bytes.chunks_mut(SLOT_BYTES) {
             slot[8..12].copy_from_slice(&2u32.to_le_bytes());
@@ -373,7 +374,7 @@ mod tests {
             slot[CRC_RANGE].copy_from_slice(&crc.to_le_bytes());
         }
         std::fs::write(&path, &bytes).unwrap();
-        assert!(matches!(Anchor::open(&path), Err(StoreError::NewerVersion { .. })));
+        assert!(matches!(AnchorFile::open(&path), Err(StoreError::NewerVersion { .. })));
         assert_eq!(std::fs::read(&path).unwrap(), bytes);
     }
 }

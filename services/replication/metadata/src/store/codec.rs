@@ -39,11 +39,11 @@ pub(super) fn encode_entry(entry: &Entry) -> Vec<u8> {
 
 pub(super) fn decode_entry(path: &Path, key: &[u8], bytes: &[u8]) -> Result<Entry, StoreError> {
     let index = index_from_key(key).ok_or_else(|| StoreError::damaged(path, "invalid entry key"))?;
-    let damaged = |reason: &str| StoreError::damaged(path, format!("entry {index}: {reason}"));
-    let wire: v1::RaftEntry = decode_value(key, bytes).map_err(|reason| damaged(&reason))?;
-    let entry = entry_from_wire(wire).map_err(|error| damaged(error.0))?;
+    let damaged_error = |reason: &str| StoreError::damaged(path, format!("entry {index}: {reason}"));
+    let wire: v1::RaftEntry = decode_value(key, bytes).map_err(|reason| damaged_error(&reason))?;
+    let entry = entry_from_wire(wire).map_err(|error| damaged_error(error.0))?;
     if entry.log_id.index != index {
-        return Err(damaged("contains a different entry"));
+        return Err(damaged_error("contains a different entry"));
     }
     Ok(entry)
 }

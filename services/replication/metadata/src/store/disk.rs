@@ -1,4 +1,5 @@
-//! The files of one group on one node: the RocksDB log, the anchor and the snapshots. One lock serialises all writes.
+//! The files of one Raft group on one node: the RocksDB log, the snapshots, and the anchor file, which records the vote
+//! and how much data must exist. One lock serialises all writes.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use rocksdb::{DB, DBRecoveryMode, Options, WriteBatch, WriteOptions};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use super::anchor::Anchor;
+use super::anchor::AnchorFile;
 use super::codec::{ENTRIES_END_KEY, decode_entry, encode_entry, encode_purged, entry_key, index_from_key};
 use super::error::StoreError;
 use crate::raft::{Entry, LogId, log_id_to_wire};
@@ -24,7 +25,7 @@ pub(crate) struct GroupFiles {
 
 /// State guarded by the write lock.
 pub(super) struct WriterState {
-    pub anchor: Anchor,
+    pub anchor: AnchorFile,
     /// Id of the last entry, or the last purged id if the log is empty.
     pub last_log_id: Option<LogId>,
     pub last_purged_id: Option<LogId>,
@@ -100,16 +101,17 @@ impl GroupFiles {
         run_blocking(|| {
             let mut writer = self.writer();
             let first_deleted_index = last_kept_id.map_or(0, |id| id.index + 1);
-            if writer.last_log_id.is_none_or(|last| last.index < first_deleted_index) {
+            if writer.last_log_id.is_none_or(|new_last_id| new_last_id.index < first_deleted_index) {
                 return Ok(());
             }
-            let last = last_kept_id.max(writer.last_purged_id);
-            // Update the anchor first, so that a crash in between leaves extra entries, never missing ones.
-            writer.anchor.update(|anchor| anchor.last_log_id = last.as_ref().map(log_id_to_wire))?;
+            let new_last_id = last_kept_id.max(writer.last_purged_id);
+            // Lower the last log id in the anchor file before deleting, so that a crash in between leaves extra
+            // entries, never missing ones.
+            writer.anchor.update(|anchor| anchor.last_log_id = new_last_id.as_ref().map(log_id_to_wire))?;
             let mut batch = WriteBatch::default();
             batch.delete_range(entry_key(first_deleted_index).as_slice(), ENTRIES_END_KEY);
             self.write(batch)?;
-            writer.last_log_id = last;
+            writer.last_log_id = new_last_id;
             Ok(())
         })
     }
@@ -162,7 +164,10 @@ impl GroupFiles {
             {
                 return Err(StoreError::damaged(
                     &path,
-                    format!("log entry {} is followed by entry {}, so entries are missing", previous.log_id.index, entry.log_id.index),
+                    format!(
+                        "log entry {} is followed by entry {}, so entries are missing",
+                        previous.log_id.index, entry.log_id.index
+                    ),
                 ));
             }
             entries.push(entry);
@@ -197,8 +202,8 @@ pub(super) fn db_options(create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.set_paranoid_checks(true);
-    // This mode silently stops at a corruption or torn tail, so the anchor file is used to check that enough was
-    // recovered.
+    // This mode silently stops at a corruption or torn tail. The store detects lost entries by comparing the log with
+    // the last log id in the anchor file.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_max_total_wal_size(8 * MEMTABLE_BYTES as u64);

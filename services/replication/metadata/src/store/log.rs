@@ -32,17 +32,17 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: R,
     ) -> Result<Vec<Entry>, io::Error> {
-        let start = match range.start_bound() {
+        let start_index = match range.start_bound() {
             Bound::Included(index) => *index,
             Bound::Excluded(index) => index + 1,
             Bound::Unbounded => 0,
         };
-        let end = match range.end_bound() {
+        let end_index = match range.end_bound() {
             Bound::Included(index) => index + 1,
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        Ok(run_blocking(|| self.disk.read(start, end, None))?)
+        Ok(run_blocking(|| self.disk.read(start_index, end_index, None))?)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {

@@ -67,7 +67,8 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
             let mut membership = previous_version.membership.clone();
             let mut last_applied_id = previous_version.last_applied_id;
             for (entry, responder) in batch {
-                // A stopped Raft instance may still deliver entries that its successor has already applied.
+                // Skip entries that are already applied. After Raft restarts, the stopped instance may still deliver
+                // them.
                 if last_applied_id.is_some_and(|last_applied_id| last_applied_id.index >= entry.log_id.index)
                 {
                     continue;
@@ -122,8 +123,8 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
             last_log_id: self.version.last_applied_id,
             last_membership: self.version.membership.clone(),
         };
-        let state = run_blocking(|| self.version.machine.snapshot());
-        self.disk.save_snapshot(&meta, state.clone())?;
-        Ok(Snapshot { meta, snapshot: state })
+        let snapshot_bytes = run_blocking(|| self.version.machine.snapshot());
+        self.disk.save_snapshot(&meta, snapshot_bytes.clone())?;
+        Ok(Snapshot { meta, snapshot: snapshot_bytes })
     }
 }

@@ -10,7 +10,7 @@ use meridian_wire::v1::RaftAnchor;
 use rocksdb::DB;
 use uuid::Uuid;
 
-use super::anchor::{Anchor, sync_parent_dir};
+use super::anchor::{AnchorFile, sync_parent_dir};
 use super::codec::{LAST_PURGED_KEY, decode_entry, decode_purged};
 use super::disk::{GroupFiles, WriterState, db_options, entries_from, rocksdb_error, run_blocking};
 use super::error::StoreError;
@@ -44,7 +44,7 @@ impl<M: StateMachine> Store<M> {
     /// Opens the store in `dir`, creating it if needed, and recovers the applied state.
     pub(crate) fn open(dir: &Path, owner: NodeIdentity) -> Result<Self, StoreError> {
         fs::create_dir_all(GroupFiles::snapshot_dir(dir)).map_err(StoreError::io(dir))?;
-        match Anchor::open(&GroupFiles::anchor_path(dir))? {
+        match AnchorFile::open(&GroupFiles::anchor_path(dir))? {
             Some(anchor) => Self::reopen(dir, owner, anchor),
             None => Self::create(dir, owner),
         }
@@ -54,7 +54,7 @@ impl<M: StateMachine> Store<M> {
         check_log_is_empty::<M>(dir)?;
         let log_dir = GroupFiles::log_dir(dir);
         let db = DB::open(&db_options(true), &log_dir).map_err(|e| rocksdb_error(dir, &e))?;
-        let anchor = Anchor::create(
+        let anchor = AnchorFile::create(
             &GroupFiles::anchor_path(dir),
             RaftAnchor {
                 group: M::GROUP.to_owned(),
@@ -77,21 +77,21 @@ impl<M: StateMachine> Store<M> {
         })
     }
 
-    fn reopen(dir: &Path, owner: NodeIdentity, anchor: Anchor) -> Result<Self, StoreError> {
-        let recovered = read_store::<M>(dir, owner, anchor.state())?;
-        // Reopen the log for writing, because it may so far exist only in the page cache. Opening RocksDB flushes it
-        // to a table and writes a new manifest.
+    fn reopen(dir: &Path, owner: NodeIdentity, anchor: AnchorFile) -> Result<Self, StoreError> {
+        let recovered_state = read_store::<M>(dir, owner, anchor.state())?;
+        // Reopen the log for writing, because its entries may exist only in the page cache. Opening RocksDB flushes
+        // them to an SST file and writes a new manifest.
         let db =
             DB::open(&db_options(false), GroupFiles::log_dir(dir)).map_err(|e| rocksdb_error(dir, &e))?;
         anchor.rewrite_slots()?;
         let writer = WriterState {
             anchor,
-            last_log_id: recovered.last_log_id,
-            last_purged_id: recovered.last_purged_id,
+            last_log_id: recovered_state.last_log_id,
+            last_purged_id: recovered_state.last_purged_id,
         };
         Ok(Self {
             disk: Arc::new(GroupFiles::new(dir.to_owned(), db, writer)),
-            published_state: Arc::new(PublishedState::new(recovered.version)),
+            published_state: Arc::new(PublishedState::new(recovered_state.version)),
         })
     }
 
@@ -103,7 +103,7 @@ impl<M: StateMachine> Store<M> {
         MachineStore::new(Arc::clone(&self.disk), Arc::clone(&self.published_state))
     }
 
-    /// The cluster that this store is bound to, known before the genesis is applied.
+    /// The UUID of the cluster that this store belongs to. It is known before the cluster's first command is applied.
     pub(crate) fn cluster(&self) -> Option<ClusterUuid> {
         Uuid::parse_str(&self.disk.writer().anchor.state().cluster_uuid).ok().map(ClusterUuid)
     }
@@ -132,8 +132,8 @@ impl<M: StateMachine> Store<M> {
     }
 }
 
-/// Checks a directory that has no anchor. A crash during creation leaves an empty log, so a non-empty log means that
-/// the anchor was lost.
+/// Checks that the log is empty in a directory without an anchor file (the record of the vote and log extent). A crash
+/// during creation leaves an empty log, so entries mean that the file was lost.
 pub(super) fn check_log_is_empty<M: StateMachine>(dir: &Path) -> Result<(), StoreError> {
     let log_dir = GroupFiles::log_dir(dir);
     if log_dir.join("CURRENT").exists() {
@@ -181,14 +181,14 @@ fn check_owner<M: StateMachine>(
     owner: NodeIdentity,
     anchor: &RaftAnchor,
 ) -> Result<(), StoreError> {
-    let wrong_owner = |found: String, expected: String| {
+    let wrong_owner_error = |found: String, expected: String| {
         Err(StoreError::WrongOwner { path: PathBuf::from(dir), found, expected })
     };
     if anchor.group != M::GROUP {
-        return wrong_owner(format!("the group {}", anchor.group), format!("the group {}", M::GROUP));
+        return wrong_owner_error(format!("the group {}", anchor.group), format!("the group {}", M::GROUP));
     }
     if anchor.node != owner.node.0 || anchor.disk_uuid != owner.disk.to_string() {
-        return wrong_owner(
+        return wrong_owner_error(
             format!("node {} on disk {}", anchor.node, anchor.disk_uuid),
             format!("node {} on disk {}", owner.node, owner.disk),
         );
@@ -209,39 +209,40 @@ impl<M> RecoveredState<M> {
     }
 }
 
-/// Reads the whole Raft log, checks it against the anchor file, and applies the committed entries.
+/// Reads the whole Raft log, checks that it has every entry that the anchor file requires, and applies the committed
+/// entries.
 fn replay_log<M: StateMachine>(
     dir: &Path,
     db: &DB,
     anchor: &RaftAnchor,
 ) -> Result<RecoveredState<M>, StoreError> {
     let log_dir = GroupFiles::log_dir(dir);
-    let damaged = |detail: String| StoreError::damaged(&log_dir, detail);
+    let damaged_error = |detail: String| StoreError::damaged(&log_dir, detail);
     if let Some(vote) = &anchor.vote {
         vote_from_wire(Some(vote)).map_err(|e| StoreError::damaged(GroupFiles::anchor_path(dir), e.0))?;
     }
-    let anchored_last_id = anchor.last_log_id.as_ref().map(log_id_from_wire);
-    let committed = anchor.committed.as_ref().map(log_id_from_wire);
+    let required_last_id = anchor.last_log_id.as_ref().map(log_id_from_wire);
+    let committed_id = anchor.committed.as_ref().map(log_id_from_wire);
     let snapshot_id = anchor.snapshot.as_ref().map(log_id_from_wire);
     let last_purged_id = match db.get(LAST_PURGED_KEY).map_err(|e| rocksdb_error(dir, &e))? {
         Some(bytes) => Some(decode_purged(&log_dir, &bytes)?),
         None => None,
     };
     if last_purged_id > snapshot_id {
-        return Err(damaged(format!(
+        return Err(damaged_error(format!(
             "Raft log entries are missing: the log starts after entry {last_purged_id:?}, but the \
              snapshot ends earlier, at entry {snapshot_id:?}"
         )));
     }
 
-    let newer_version = |detail: crate::machine::UnsupportedError| StoreError::NewerVersion {
+    let newer_version_error = |detail: crate::machine::UnsupportedError| StoreError::NewerVersion {
         path: log_dir.clone(),
         detail: detail.0,
     };
     let (mut machine, mut last_applied_id, mut membership) = match snapshot_id {
         Some(id) => {
             let snapshot = read_snapshot_file(dir, &id)?;
-            let machine = M::restore(&snapshot.snapshot).map_err(newer_version)?;
+            let machine = M::restore(&snapshot.snapshot).map_err(newer_version_error)?;
             (machine, Some(id), snapshot.meta.last_membership)
         }
         None => (M::default(), None, StoredMembership::default()),
@@ -255,27 +256,30 @@ fn replay_log<M: StateMachine>(
         if id.index != entry_count(last_log_id.as_ref())
             || last_log_id.is_some_and(|last_log_id| last_log_id.leader_id > id.leader_id)
         {
-            return Err(damaged(format!("entries are missing between entry {last_log_id:?} and entry {id}")));
+            return Err(damaged_error(format!(
+                "entries are missing between entry {last_log_id:?} and entry {id}"
+            )));
         }
-        for anchored_id in [anchored_last_id, committed].into_iter().flatten() {
+        for anchored_id in [required_last_id, committed_id].into_iter().flatten() {
             if anchored_id.index == id.index && anchored_id != id {
-                return Err(damaged(format!("found entry {id} where {anchored_id} was expected")));
+                return Err(damaged_error(format!("found entry {id} where {anchored_id} was expected")));
             }
         }
-        if id.index >= entry_count(last_applied_id.as_ref()) && id.index < entry_count(committed.as_ref()) {
-            apply_entry(&mut machine, &mut membership, &entry).map_err(newer_version)?;
+        if id.index >= entry_count(last_applied_id.as_ref()) && id.index < entry_count(committed_id.as_ref())
+        {
+            apply_entry(&mut machine, &mut membership, &entry).map_err(newer_version_error)?;
             last_applied_id = Some(id);
         }
         last_log_id = Some(id);
     }
-    if entry_count(last_log_id.as_ref()) < entry_count(anchored_last_id.as_ref()) {
-        return Err(damaged(format!(
-            "the log ends at entry {last_log_id:?}, but entry {anchored_last_id:?} was acknowledged"
+    if entry_count(last_log_id.as_ref()) < entry_count(required_last_id.as_ref()) {
+        return Err(damaged_error(format!(
+            "the log ends at entry {last_log_id:?}, but entry {required_last_id:?} was acknowledged"
         )));
     }
-    if entry_count(last_applied_id.as_ref()) < entry_count(committed.as_ref()) {
-        return Err(damaged(format!(
-            "the log can be replayed only up to entry {last_applied_id:?}, but entry {committed:?} was committed"
+    if entry_count(last_applied_id.as_ref()) < entry_count(committed_id.as_ref()) {
+        return Err(damaged_error(format!(
+            "the log can be replayed only up to entry {last_applied_id:?}, but entry {committed_id:?} was committed"
         )));
     }
     Ok(RecoveredState {

@@ -39,9 +39,9 @@ impl<M> PublishedState<M> {
     }
 
     pub(super) fn publish(&self, version: StateVersion<M>) {
-        let applied = entry_count(version.last_applied_id.as_ref());
+        let applied_count = entry_count(version.last_applied_id.as_ref());
         self.version.store(Arc::new(version));
-        self.applied_count.send_replace(applied);
+        self.applied_count.send_replace(applied_count);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Snapshot files: the machine's state with the log id that it stands at.
+//! Reads and writes snapshot files, which contain the encoded state machine and its last applied log id.
 //!
 //! ```text
 //!   0  magic "MRDNSNAP"
@@ -86,16 +86,16 @@ fn write_snapshot_file(path: &Path, meta: &SnapshotMeta, state: Bytes) -> Result
 /// Reads the snapshot at `id`. A missing file counts as damage.
 pub(super) fn read_snapshot_file(dir: &Path, id: &LogId) -> Result<Snapshot, StoreError> {
     let path = snapshot_path(dir, id);
-    let damaged = |reason: &str| StoreError::damaged(&path, reason);
+    let damaged_error = |reason: &str| StoreError::damaged(&path, reason);
     let bytes = match fs::read(&path) {
         Ok(bytes) => Bytes::from(bytes),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(damaged("it is missing"));
+            return Err(damaged_error("it is missing"));
         }
         Err(error) => return Err(StoreError::io(&path)(error)),
     };
     if bytes.len() < SNAPSHOT_HEADER_BYTES {
-        return Err(damaged("it is truncated"));
+        return Err(damaged_error("it is truncated"));
     }
     let mut header = [0; SNAPSHOT_HEADER_BYTES];
     header.copy_from_slice(&bytes[..SNAPSHOT_HEADER_BYTES]);
@@ -107,23 +107,23 @@ pub(super) fn read_snapshot_file(dir: &Path, id: &LogId) -> Result<Snapshot, Sto
             bytes[byte_offset + 3],
         ])
     };
-    let length = u64::from(read_u32(16)) | u64::from(read_u32(20)) << 32;
+    let body_len = u64::from(read_u32(16)) | u64::from(read_u32(20)) << 32;
     header[CRC_RANGE].fill(0);
     let body = bytes.slice(SNAPSHOT_HEADER_BYTES..);
     let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &body);
-    if &header[..8] != SNAPSHOT_MAGIC || body.len() as u64 != length || crc != read_u32(CRC_RANGE.start) {
-        return Err(damaged("it is truncated or fails its checksum"));
+    if &header[..8] != SNAPSHOT_MAGIC || body.len() as u64 != body_len || crc != read_u32(CRC_RANGE.start) {
+        return Err(damaged_error("it is truncated or fails its checksum"));
     }
     if read_u32(8) != SNAPSHOT_FORMAT_VERSION {
         return Err(StoreError::NewerVersion { path, detail: format!("snapshot version {}", read_u32(8)) });
     }
-    let file = RaftSnapshotFile::decode(body).map_err(|error| damaged(&error.to_string()))?;
+    let file = RaftSnapshotFile::decode(body).map_err(|error| damaged_error(&error.to_string()))?;
     let meta = file
         .meta
-        .ok_or_else(|| damaged("it has no metadata"))
-        .and_then(|meta| snapshot_meta_from_wire(meta).map_err(|error| damaged(error.0)))?;
+        .ok_or_else(|| damaged_error("it has no metadata"))
+        .and_then(|meta| snapshot_meta_from_wire(meta).map_err(|error| damaged_error(error.0)))?;
     if meta.last_log_id.as_ref() != Some(id) {
-        return Err(damaged("the snapshot does not end at the expected Raft log entry"));
+        return Err(damaged_error("the snapshot does not end at the expected Raft log entry"));
     }
     Ok(Snapshot { meta, snapshot: file.state })
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use meridian_types::{DiskUuid, NodeId};
 
-use super::anchor::Anchor;
+use super::anchor::AnchorFile;
 use super::disk::GroupFiles;
 use super::error::StoreError;
 use super::open::{NodeIdentity, check_log_is_empty, read_store};
@@ -36,7 +36,7 @@ impl<M: StateMachine> StoredGroup<M> {
     /// # Errors
     /// Fails whenever a start would reject the directory.
     pub fn read(dir: &Path, node: NodeId, disk: DiskUuid) -> Result<Option<Self>, StoreError> {
-        let Some(anchor) = Anchor::peek(&GroupFiles::anchor_path(dir))? else {
+        let Some(anchor) = AnchorFile::read_state_only(&GroupFiles::anchor_path(dir))? else {
             check_log_is_empty::<M>(dir)?;
             return Ok(None);
         };

@@ -77,12 +77,12 @@ struct StoreContents {
 
 async fn read_contents(store: &Store<Catalog>) -> Result<StoreContents, std::io::Error> {
     let mut log = store.log();
-    let state = log.get_log_state().await?;
+    let log_state = log.get_log_state().await?;
     let version = store.published_state.version();
     Ok(StoreContents {
         vote: log.read_vote().await?,
-        last_log_id: state.last_log_id,
-        last_purged_id: state.last_purged_log_id,
+        last_log_id: log_state.last_log_id,
+        last_purged_id: log_state.last_purged_log_id,
         last_applied_id: version.last_applied_id,
         entries: log.try_get_log_entries(0..).await?.iter().map(|e| e.log_id).collect(),
         catalog: Catalog::clone(&version.machine),
@@ -169,33 +169,33 @@ async fn truncation_survives_reopen() {
 fn rejects_directory_of_other_owner() {
     let dir = TempDir::new().unwrap();
     Store::<Catalog>::open(dir.path(), OWNER).unwrap().disk.close();
-    for other_owner in [
+    for other_cluster in [
         NodeIdentity { node: NodeId(2), ..OWNER },
         NodeIdentity { disk: DiskUuid(Uuid::from_u128(0xEE)), ..OWNER },
     ] {
         assert!(matches!(
-            Store::<Catalog>::open(dir.path(), other_owner),
+            Store::<Catalog>::open(dir.path(), other_cluster),
             Err(StoreError::WrongOwner { .. })
         ));
     }
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
     store.bind_to_cluster(crate::testing::CLUSTER).unwrap();
     store.bind_to_cluster(crate::testing::CLUSTER).unwrap();
-    let other_owner = meridian_types::ClusterUuid(Uuid::from_u128(0xBAD));
-    assert!(matches!(store.bind_to_cluster(other_owner), Err(StoreError::WrongOwner { .. })));
+    let other_cluster = meridian_types::ClusterUuid(Uuid::from_u128(0xBAD));
+    assert!(matches!(store.bind_to_cluster(other_cluster), Err(StoreError::WrongOwner { .. })));
 }
 
 fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut by_path = BTreeMap::new();
+    let mut contents_by_path = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            by_path.extend(read_files(&path));
+            contents_by_path.extend(read_files(&path));
         } else {
-            by_path.insert(path.clone(), fs::read(&path).unwrap());
+            contents_by_path.insert(path.clone(), fs::read(&path).unwrap());
         }
     }
-    by_path
+    contents_by_path
 }
 
 /// Whether a file contains stored data. RocksDB's info log, lock and option files do not, and they change on every
@@ -244,33 +244,33 @@ async fn is_rejected(dir: &Path, expected: &StoreContents, case: &str) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_corruption_without_modifying_files() {
     let dir = TempDir::new().unwrap();
-    let root = dir.path().join("store");
-    let contents = populate_store(&root).await;
+    let store_dir = dir.path().join("store");
+    let contents = populate_store(&store_dir).await;
     // Without a clean close the last entries are in the write-ahead log alone.
-    let store = Store::<Catalog>::open(&root, OWNER).unwrap();
+    let store = Store::<Catalog>::open(&store_dir, OWNER).unwrap();
     store
         .disk
         .append(&(50..60).map(|i| entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>())
         .unwrap();
-    let intact_files = read_files(&root);
+    let intact_files = read_files(&store_dir);
     store.disk.close();
     let contents = {
-        restore_files(&root, &intact_files);
-        let store = Store::<Catalog>::open(&root, OWNER).unwrap();
-        let reopened = self::read_contents(&store).await.unwrap();
+        restore_files(&store_dir, &intact_files);
+        let store = Store::<Catalog>::open(&store_dir, OWNER).unwrap();
+        let reopened_contents = self::read_contents(&store).await.unwrap();
         store.disk.close();
-        assert_eq!(reopened.last_log_id, Some(log_id(1, 59)));
-        assert_eq!(reopened.last_applied_id, contents.last_applied_id);
-        reopened
+        assert_eq!(reopened_contents.last_log_id, Some(log_id(1, 59)));
+        assert_eq!(reopened_contents.last_applied_id, contents.last_applied_id);
+        reopened_contents
     };
 
     let seed: u64 = std::env::var("MERIDIAN_SEED").map_or(24, |seed| seed.parse().expect("a number"));
     println!("seed {seed}");
-    let mut state = seed;
-    let mut random = move |bound: usize| {
+    let mut rng_state = seed;
+    let mut random_below = move |bound: usize| {
         // A simple linear congruential generator is enough to pick offsets.
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 33) as usize % bound.max(1)
+        rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (rng_state >> 33) as usize % bound.max(1)
     };
     let mut rejected_and_harmless: BTreeMap<&str, (u32, u32)> = BTreeMap::new();
     for (path, bytes) in intact_files.iter().filter(|(path, bytes)| is_data_file(path) && !bytes.is_empty()) {
@@ -287,31 +287,31 @@ async fn rejects_corruption_without_modifying_files() {
             "manifest"
         };
         for _ in 0..12 {
-            let byte_offset = random(bytes.len());
-            let bit = random(8);
-            let mut corrupted = bytes.clone();
-            corrupted[byte_offset] ^= 1 << bit;
-            restore_files(&root, &intact_files);
-            fs::write(path, &corrupted).unwrap();
+            let byte_offset = random_below(bytes.len());
+            let bit = random_below(8);
+            let mut corrupted_bytes = bytes.clone();
+            corrupted_bytes[byte_offset] ^= 1 << bit;
+            restore_files(&store_dir, &intact_files);
+            fs::write(path, &corrupted_bytes).unwrap();
             let case = format!("seed {seed}: {name} byte {byte_offset} bit {bit}");
             let rejected_and_harmless = rejected_and_harmless.entry(kind).or_default();
-            if is_rejected(&root, &contents, &case).await {
+            if is_rejected(&store_dir, &contents, &case).await {
                 rejected_and_harmless.0 += 1;
             } else {
                 rejected_and_harmless.1 += 1;
             }
         }
         for len in [0, bytes.len() / 2, bytes.len() - 1] {
-            restore_files(&root, &intact_files);
+            restore_files(&store_dir, &intact_files);
             fs::write(path, &bytes[..len]).unwrap();
             let case = format!("seed {seed}: {name} cut to {len}");
-            let rejected = is_rejected(&root, &contents, &case).await;
+            let rejected = is_rejected(&store_dir, &contents, &case).await;
             assert!(rejected || kind == "manifest", "{case} opened");
         }
-        restore_files(&root, &intact_files);
+        restore_files(&store_dir, &intact_files);
         fs::remove_file(path).unwrap();
         assert!(
-            is_rejected(&root, &contents, &format!("{name} removed")).await || kind == "manifest",
+            is_rejected(&store_dir, &contents, &format!("{name} removed")).await || kind == "manifest",
             "{name} removed"
         );
     }
@@ -320,6 +320,6 @@ async fn rejects_corruption_without_modifying_files() {
         assert_eq!(rejected_and_harmless[kind].1, 0, "every bit of a {kind} counts");
         assert!(rejected_and_harmless[kind].0 > 0);
     }
-    // A table also holds filters and statistics that are never read, so some bit flips are harmless.
+    // An SST file also holds filters and statistics that are never read, so some bit flips in it are harmless.
     assert!(rejected_and_harmless["table"].0 > 0);
 }

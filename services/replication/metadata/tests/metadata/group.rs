@@ -42,11 +42,11 @@ async fn any_node_accepts_commands_and_reads_own_writes() {
         })
         .await;
     }
-    let rejected = nodes[2]
+    let second_genesis_reply = nodes[2]
         .handle()
         .propose(command_at(9, Change::Genesis(genesis(&net, &[1, 2, 3]))), TEST_TIMEOUT)
         .await;
-    assert_eq!(rejected.unwrap().unwrap_err().code, CatalogErrorCode::AlreadyFounded);
+    assert_eq!(second_genesis_reply.unwrap().unwrap_err().code, CatalogErrorCode::AlreadyFounded);
     // Bootstrapping again, as a founder would after a crash, changes nothing.
     bootstrap(&net, &nodes).await;
 
@@ -67,7 +67,7 @@ async fn any_node_accepts_commands_and_reads_own_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_is_alive_if_any_witness_reaches_it() {
+async fn node_is_alive_if_any_other_node_reaches_it() {
     let (net, mut nodes) = start_cluster(4, |_| ()).await;
     wait_for_convergence(&nodes).await;
     let find_reachable = |suspects: &[u32]| {
@@ -168,8 +168,8 @@ async fn node_behind_purged_log_receives_snapshot() {
     create_stream(&nodes[0].handle(), "before").await;
     wait_until("it knows what came before", || has_stream(&nodes[2], "before")).await;
     nodes[2].stop().await;
-    let snapshots = nodes[2].config.dir.join("snapshots");
-    assert_eq!(std::fs::read_dir(&snapshots).unwrap().count(), 0);
+    let snapshot_dir = nodes[2].config.dir.join("snapshots");
+    assert_eq!(std::fs::read_dir(&snapshot_dir).unwrap().count(), 0);
     for i in 0..90 {
         create_stream(&nodes[0].handle(), &format!("s{i}")).await;
     }
@@ -183,7 +183,7 @@ async fn node_behind_purged_log_receives_snapshot() {
     assert_eq!(state.streams().count(), 91);
     wait_until("it has the others' snapshot, and keeps only one", || {
         nodes[2].handle().status().snapshot_index > Some(60)
-            && std::fs::read_dir(&snapshots).unwrap().count() == 1
+            && std::fs::read_dir(&snapshot_dir).unwrap().count() == 1
     })
     .await;
 
@@ -262,7 +262,7 @@ async fn partitioned_leader_cannot_commit_or_read() {
     create_stream(&nodes[follower_indexes[0]].handle(), "with-the-rest").await;
     assert!(!has_stream(&nodes[old_leader], "with-the-rest"));
     net.heal();
-    // Retrying the command on any node applies it once, whether or not the first entry survived.
+    // A retry on any node applies the command exactly once, whether or not the first attempt's log entry survived.
     nodes[follower_indexes[1]].handle().propose(command.clone(), TEST_TIMEOUT).await.unwrap().unwrap();
     nodes[old_leader].handle().propose(command, TEST_TIMEOUT).await.unwrap().unwrap();
     let state = wait_for_convergence(&nodes).await;
@@ -339,13 +339,13 @@ async fn rejects_foreign_nodes_and_wrong_disks() {
     let mut client = RaftServiceClient::connect(format!("http://{}", net.address(1))).await.unwrap();
     let barrier_request = |header: Option<RaftHeader>| RaftBarrierRequest { header, timeout_ms: 30_000 };
     client.barrier(barrier_request(Some(valid_header.clone()))).await.expect("a valid header is accepted");
-    let uuid = uuid::Uuid::from_u128(0xBAD).to_string();
+    let wrong_uuid = uuid::Uuid::from_u128(0xBAD).to_string();
     for invalid_header in [
-        RaftHeader { cluster_uuid: uuid.clone(), ..valid_header.clone() },
+        RaftHeader { cluster_uuid: wrong_uuid.clone(), ..valid_header.clone() },
         RaftHeader { cluster_uuid: String::new(), ..valid_header.clone() },
-        RaftHeader { from_disk: uuid.clone(), ..valid_header.clone() },
+        RaftHeader { from_disk: wrong_uuid.clone(), ..valid_header.clone() },
         RaftHeader { from_disk: "nonsense".into(), ..valid_header.clone() },
-        RaftHeader { to_disk: uuid, ..valid_header.clone() },
+        RaftHeader { to_disk: wrong_uuid, ..valid_header.clone() },
         RaftHeader { to_node: 3, ..valid_header.clone() },
         RaftHeader { generation: 2, ..valid_header.clone() },
         RaftHeader { group: "placement".into(), ..valid_header.clone() },
@@ -357,9 +357,12 @@ async fn rejects_foreign_nodes_and_wrong_disks() {
         assert_eq!(ApiError::from_status(&status).unwrap().reason, Reason::PeerRefused, "{invalid_header:?}");
     }
     assert!(client.barrier(barrier_request(None)).await.is_err());
-    let undecodable =
+    let undecodable_request =
         RaftProposeRequest { header: Some(valid_header), command: vec![0xff; 9].into(), timeout_ms: 30_000 };
-    assert!(client.propose(undecodable).await.is_err(), "what no machine reads does not enter the log");
+    assert!(
+        client.propose(undecodable_request).await.is_err(),
+        "what no machine reads does not enter the log"
+    );
 
     // A node with a known id but a wiped disk has a new UUID and an empty directory. It receives no entries and has no
     // vote.
@@ -372,11 +375,14 @@ async fn rejects_foreign_nodes_and_wrong_disks() {
     assert!(!nodes[2].handle().is_initialized());
     // Send a message for the old disk by hand, because the other nodes' channels still use the wiped node's old port.
     let mut client = RaftServiceClient::connect(format!("http://{}", net.address(3))).await.unwrap();
-    let for_old_disk = RaftHeader { to_node: 3, to_disk: disk_uuid(3).to_string(), ..valid_raft_header() };
-    client.barrier(barrier_request(Some(for_old_disk))).await.expect_err("it has another disk");
-    let stray = *nodes[2].handle().stray_messages().borrow();
-    let stray = stray.expect("a message for its old disk is recorded");
-    assert_eq!((stray.to_node.0, Some(stray.cluster)), (3, nodes[0].handle().state().cluster()));
+    let old_disk_header = RaftHeader { to_node: 3, to_disk: disk_uuid(3).to_string(), ..valid_raft_header() };
+    client.barrier(barrier_request(Some(old_disk_header))).await.expect_err("it has another disk");
+    let stray_message = *nodes[2].handle().watch_stray_messages().borrow();
+    let stray_message = stray_message.expect("a message for its old disk is recorded");
+    assert_eq!(
+        (stray_message.to_node.0, Some(stray_message.cluster)),
+        (3, nodes[0].handle().state().cluster())
+    );
     for node in &mut nodes {
         node.stop().await;
     }
@@ -388,10 +394,10 @@ async fn change_propagates_to_all_reachable_nodes() {
     let (net, mut nodes) = start_cluster(3, |_| ()).await;
     wait_for_leader(&nodes).await;
     let propagate = async || {
-        let entries = *nodes[0].handle().watch_applied().borrow();
+        let applied_count = *nodes[0].handle().watch_applied().borrow();
         nodes[0]
             .handle()
-            .wait_for_propagation(entries, [1, 2, 3].map(NodeId).into(), Instant::now() + TEST_TIMEOUT)
+            .wait_for_propagation(applied_count, [1, 2, 3].map(NodeId).into(), Instant::now() + TEST_TIMEOUT)
             .await
     };
     for round in 0..5 {
@@ -403,8 +409,8 @@ async fn change_propagates_to_all_reachable_nodes() {
     net.cut_links(1, 3);
     net.cut_links(2, 3);
     create_stream(&nodes[0].handle(), "unheard").await;
-    let unconfirmed = propagate().await;
-    assert_eq!(unconfirmed, BTreeSet::from([NodeId(3)]), "and it is not waited for as long as that");
+    let unconfirmed_nodes = propagate().await;
+    assert_eq!(unconfirmed_nodes, BTreeSet::from([NodeId(3)]), "and it is not waited for as long as that");
     net.heal();
     assert_eq!(propagate().await, BTreeSet::new());
     assert!(has_stream(&nodes[2], "unheard"));

@@ -81,17 +81,17 @@ fn child() {
         print_line("open");
         handle.bootstrap(command_at(1, Change::Genesis(genesis())), STEP_TIMEOUT).await.unwrap();
         print_line("founded");
-        // A command logged but not acknowledged before the kill may be applied now, so wait for it before choosing the
-        // next name.
+        // A command that was logged but not acknowledged before the kill may be applied now, so wait for it before
+        // choosing the next stream name.
         handle.barrier(STEP_TIMEOUT).await.unwrap();
         for n in handle.state().streams().last().map_or(1, |stream| stream.id.0 + 1).. {
-            let create = CreateStream {
+            let create_request = CreateStream {
                 tenant: TenantId::DEFAULT,
                 name: StreamName::new(format!("s{n}")).unwrap(),
                 settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
             };
             match handle
-                .propose(command_at(n, Change::CreateStream(create)), STEP_TIMEOUT)
+                .propose(command_at(n, Change::CreateStream(create_request)), STEP_TIMEOUT)
                 .await
                 .unwrap()
                 .unwrap()
@@ -115,10 +115,10 @@ fn acknowledged_commands_survive_sigkill() {
     let store_dir = dir.path().join("catalog");
     let mut acked_streams: Vec<(StreamId, String)> = Vec::new();
     let mut bootstrapped = false;
-    let mut round = 0;
-    while round < MIN_KILLS || (acked_streams.len() <= MIN_KILLS && round < 10 * MIN_KILLS) {
+    let mut kill_count = 0;
+    while kill_count < MIN_KILLS || (acked_streams.len() <= MIN_KILLS && kill_count < 10 * MIN_KILLS) {
         // Kill during startup, after opening, or while writing.
-        let max_delay_us = if round < MIN_KILLS { 250_000 } else { 2_000_000 };
+        let max_delay_us = if kill_count < MIN_KILLS { 250_000 } else { 2_000_000 };
         let kill_delay = Duration::from_micros(rng.random_range(0..max_delay_us));
         let lines_to_await = rng.random_range(0..4);
         let mut child = Process::new(std::env::current_exe().unwrap())
@@ -129,7 +129,7 @@ fn acknowledged_commands_survive_sigkill() {
             .unwrap();
         let (line_tx, line_rx) = std::sync::mpsc::channel();
         let stdout = child.stdout.take().unwrap();
-        let reader = std::thread::spawn(move || {
+        let stdout_reader = std::thread::spawn(move || {
             let mut stdout = BufReader::new(stdout);
             let mut lines = Vec::new();
             let mut line = String::new();
@@ -141,7 +141,7 @@ fn acknowledged_commands_survive_sigkill() {
             lines
         });
         if lines_to_await > 0 {
-            // Lines from the test harness count too, which only shifts the kill point.
+            // The lines that the test harness prints are counted too, which only changes when the child is killed.
             for _ in 0..lines_to_await + 2 {
                 line_rx.recv_timeout(STEP_TIMEOUT).expect("the child prints a line");
             }
@@ -152,9 +152,9 @@ fn acknowledged_commands_survive_sigkill() {
         assert_eq!(
             std::os::unix::process::ExitStatusExt::signal(&status),
             Some(9),
-            "round {round}: it died before"
+            "round {kill_count}: it died before"
         );
-        for line in reader.join().unwrap() {
+        for line in stdout_reader.join().unwrap() {
             match line.split(' ').collect::<Vec<_>>()[..] {
                 ["ack", id, name] => acked_streams.push((StreamId(id.parse().unwrap()), name.to_owned())),
                 ["founded"] => bootstrapped = true,
@@ -170,17 +170,17 @@ fn acknowledged_commands_survive_sigkill() {
             let state = group.handle().state();
             assert!(
                 !bootstrapped || state.cluster().is_some(),
-                "seed {seed} round {round}: the genesis is gone"
+                "seed {seed} round {kill_count}: the genesis is gone"
             );
             for (id, name) in &acked_streams {
                 let stored_name = state.stream(*id).map(|stream| stream.name.as_str());
-                assert_eq!(stored_name, Some(name.as_str()), "seed {seed} round {round}: {id} is gone");
+                assert_eq!(stored_name, Some(name.as_str()), "seed {seed} round {kill_count}: {id} is gone");
             }
             group.close().await;
         });
-        round += 1;
+        kill_count += 1;
     }
-    println!("{round} kills, {} acknowledged", acked_streams.len());
+    println!("{kill_count} kills, {} acknowledged", acked_streams.len());
     assert!(
         acked_streams.len() > MIN_KILLS,
         "too few were acknowledged to say anything: {}",

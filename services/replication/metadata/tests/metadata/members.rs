@@ -17,14 +17,14 @@ use meridian_wire::{ApiError, Reason};
 fn spawn_reconciler(node: &TestNode) {
     let handle = node.handle();
     let catalog = handle.clone();
-    let desired = move || -> BTreeMap<NodeId, DesiredMember> {
+    let list_desired_members = move || -> BTreeMap<NodeId, DesiredMember> {
         let state = catalog.state();
-        let row = |node: &Arc<NodeRow>| {
+        let to_desired_member = |node: &Arc<NodeRow>| {
             (node.id, DesiredMember { region: node.region, peer_address: node.peer_address.clone() })
         };
-        state.nodes().map(row).collect()
+        state.nodes().map(to_desired_member).collect()
     };
-    tokio::spawn(handle.reconcile_members(VoterPolicy::Catalog, Arc::new(desired)));
+    tokio::spawn(handle.reconcile_members(VoterPolicy::Catalog, Arc::new(list_desired_members)));
 }
 
 fn register_node_change(net: &TestNetwork, id: u32, region: u16) -> Change {

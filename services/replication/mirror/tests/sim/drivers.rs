@@ -1,4 +1,4 @@
-//! Simulates the drivers of `Connections` and `Feed`, and the network between them.
+//! Simulates the drivers of `LinkConnections` and `Feed`, and the network between them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,9 @@ use meridian_types::NodeId;
 use rand::RngExt;
 
 use super::invariants::MAX_FRAME_BYTES;
-use super::{Conn, Reply, SHARD_COUNT, Session, Side, SimEvent, Simulation, total_bytes};
+use super::{
+    LinkSide, SHARD_COUNT, SimConnection, SimEvent, Simulation, SourceReply, SourceSession, total_bytes,
+};
 
 const FEED_READ_BYTES: u64 = 2_000;
 
@@ -19,12 +21,12 @@ impl Simulation {
     // Network.
 
     pub(super) fn connect(&mut self) {
-        let generation = self.sink_generation;
+        let restart_count = self.mirror_restart_count;
         self.dial_cursor += 1;
         let node = NodeId(1 + self.dial_cursor % self.source_node_count);
         if !self.is_reachable(node) {
             let delay_ms = 50 + self.random_up_to(300);
-            return self.schedule(delay_ms, SimEvent::Connect(generation));
+            return self.schedule(delay_ms, SimEvent::Connect(restart_count));
         }
         self.on_connected(ConnectionId::Main, node);
     }
@@ -36,7 +38,7 @@ impl Simulation {
     pub(super) fn on_connected(&mut self, connection_id: ConnectionId, node: NodeId) {
         self.last_conn_id += 1;
         let id = self.last_conn_id;
-        let session = Session {
+        let session = SourceSession {
             feed: Feed::with_limits(FEED_READ_BYTES, MAX_FRAME_BYTES),
             watched_shards: BTreeSet::new(),
             granted_bytes: 0,
@@ -45,7 +47,7 @@ impl Simulation {
         let (is_open, is_black_hole, session) = (true, false, Some(session));
         self.conns.insert(
             id,
-            Conn {
+            SimConnection {
                 id: connection_id,
                 node,
                 is_open,
@@ -55,7 +57,7 @@ impl Simulation {
                 received_bytes: 0,
             },
         );
-        self.sink_conns.insert(connection_id, id);
+        self.mirror_conns.insert(connection_id, id);
         self.schedule(100, SimEvent::SendMarks(id, 1));
         self.step_link(ConnectionsInput::Connected(connection_id));
     }
@@ -89,10 +91,10 @@ impl Simulation {
 
     pub(super) fn on_lost(&mut self, id: u64) {
         let Some(connection) = self.conns.remove(&id) else { return };
-        self.sink_conns.remove(&connection.id);
+        self.mirror_conns.remove(&connection.id);
         self.coverage.extra_connections_lost += u64::from(connection.id != ConnectionId::Main);
         if connection.id == ConnectionId::Main {
-            let (delay_ms, generation) = (50 + self.random_up_to(200), self.sink_generation);
+            let (delay_ms, generation) = (50 + self.random_up_to(200), self.mirror_restart_count);
             self.schedule(delay_ms, SimEvent::Connect(generation));
         }
         self.step_link(ConnectionsInput::Lost(connection.id));
@@ -106,20 +108,20 @@ impl Simulation {
         self.conns.get(&connection).is_some_and(|connection| connection.session.is_some())
     }
 
-    pub(super) fn session(&mut self, connection: u64) -> Option<&mut Session> {
+    pub(super) fn session(&mut self, connection: u64) -> Option<&mut SourceSession> {
         self.conns.get_mut(&connection).and_then(|connection| connection.session.as_mut())
     }
 
     pub(super) fn step_link(&mut self, input: ConnectionsInput) {
         let mut effects = Vec::new();
-        self.link.step(input, self.time(Side::Sink), &mut effects);
+        self.link.step(input, self.skewed_time(LinkSide::Sink), &mut effects);
         let mut stalled_conn = None;
         for effect in effects {
             match effect {
                 ConnectionsEffect::On(_, LinkEffect::Append(shard, epoch, frames)) => {
                     let shard_index = usize::from(shard.no.0);
                     self.invariants.record_buffered(shard_index, &frames);
-                    let (delay_ms, generation) = (self.random_up_to(8), self.sink_generation);
+                    let (delay_ms, generation) = (self.random_up_to(8), self.mirror_restart_count);
                     self.schedule_in_order(
                         ("inbox", shard_index as u64),
                         delay_ms,
@@ -127,10 +129,10 @@ impl Simulation {
                     );
                 }
                 ConnectionsEffect::On(connection_id, LinkEffect::Reconnect) => {
-                    stalled_conn = self.sink_conns.get(&connection_id).copied()
+                    stalled_conn = self.mirror_conns.get(&connection_id).copied()
                 }
                 ConnectionsEffect::On(connection_id, request) => {
-                    let Some(id) = self.sink_conns.get(&connection_id).copied() else {
+                    let Some(id) = self.mirror_conns.get(&connection_id).copied() else {
                         panic!("seed {}: {request:?} without a connection", self.seed)
                     };
                     if let (LinkEffect::Credit(bytes), Some(connection)) = (&request, self.conns.get_mut(&id))
@@ -144,11 +146,14 @@ impl Simulation {
                     self.last_conn_id += 1;
                     self.pending_dials.insert(node, self.last_conn_id);
                     let delay_ms = self.random_up_to(max_jitter.as_millis() as u64) + self.random_up_to(100);
-                    self.schedule(delay_ms, SimEvent::Open(self.sink_generation, node, self.last_conn_id));
+                    self.schedule(
+                        delay_ms,
+                        SimEvent::Open(self.mirror_restart_count, node, self.last_conn_id),
+                    );
                 }
                 ConnectionsEffect::Close(node) => {
                     self.pending_dials.remove(&node);
-                    if let Some(id) = self.sink_conns.remove(&ConnectionId::Extra(node)) {
+                    if let Some(id) = self.mirror_conns.remove(&ConnectionId::Extra(node)) {
                         self.conns.remove(&id);
                     }
                 }
@@ -166,7 +171,7 @@ impl Simulation {
             return;
         }
         match request {
-            LinkEffect::Fetch { shard, from_seq, chain_before: prev_chain_hash } => {
+            LinkEffect::Fetch { shard, from_seq, prev_chain_hash } => {
                 let shard_index = usize::from(shard.no.0);
                 let has_replica = self
                     .conns
@@ -178,7 +183,7 @@ impl Simulation {
                 }
                 self.step_feed(
                     connection,
-                    FeedInput::Fetch { shard, from: from_seq, through: None, prev_chain_hash, mark },
+                    FeedInput::Fetch { shard, from: from_seq, through_seq: None, prev_chain_hash, mark },
                 );
                 self.notify_watchers(shard_index);
             }
@@ -190,7 +195,7 @@ impl Simulation {
             }
             LinkEffect::Withdraw(bytes) => self.step_feed(connection, FeedInput::Withdraw(bytes)),
             LinkEffect::Durable(shard, mark) => {
-                let mirror = &self.sink_shards[usize::from(shard.no.0)];
+                let mirror = &self.mirror_shards[usize::from(shard.no.0)];
                 assert!(
                     mark.seq.0 <= mirror.durable_frames.len() as u64,
                     "seed {}: reported durable too early",
@@ -204,7 +209,7 @@ impl Simulation {
                 self.schedule_in_order(
                     ("to sink", connection),
                     delay_ms,
-                    SimEvent::Response(connection, Reply::Pong(round_trip)),
+                    SimEvent::Response(connection, SourceReply::Pong(round_trip)),
                 );
             }
             LinkEffect::Stop(shard) => self.step_feed(connection, FeedInput::Stop(shard)),
@@ -214,12 +219,12 @@ impl Simulation {
 
     /// Sends a shard's mark, after a delay, to every session that watches it.
     pub(super) fn notify_watchers(&mut self, shard_index: usize) {
-        let is_watching = |connection: &Conn| {
+        let is_watching = |connection: &SimConnection| {
             connection.session.as_ref().is_some_and(|session| session.watched_shards.contains(&shard_index))
         };
-        let conns: Vec<u64> =
+        let watching_conn_ids: Vec<u64> =
             self.conns.iter().filter(|(_, connection)| is_watching(connection)).map(|(id, _)| *id).collect();
-        for connection in conns {
+        for connection in watching_conn_ids {
             let mark = self.source_shards[shard_index].source_mark();
             let delay_ms = self.random_up_to(5);
             self.schedule_in_order(
@@ -268,8 +273,8 @@ impl Simulation {
                                 "seed {seed}: pushed without credit"
                             );
                             session.pushed_bytes += total_bytes(frames);
-                            let overdrawn = session.pushed_bytes > session.granted_bytes;
-                            self.coverage.credit_overdrafts += u64::from(overdrawn);
+                            let is_credit_overdrawn = session.pushed_bytes > session.granted_bytes;
+                            self.coverage.credit_overdrafts += u64::from(is_credit_overdrawn);
                             self.invariants.check_pushed(usize::from(shard.no.0), frames);
                         }
                         FeedEffect::Withdrawn(bytes) => {
@@ -283,7 +288,7 @@ impl Simulation {
                     self.schedule_in_order(
                         ("to sink", connection),
                         delay_ms,
-                        SimEvent::Response(connection, Reply::Feed(effect)),
+                        SimEvent::Response(connection, SourceReply::Feed(effect)),
                     );
                 }
             }
@@ -297,8 +302,8 @@ impl Simulation {
         }
         let input = match effect {
             FeedEffect::LookUp { shard, fetch_id, seq } => {
-                let chain = Ok(self.source_shards[usize::from(shard.no.0)].chain_hash_at(seq));
-                FeedInput::LookedUp { shard, fetch_id, chain }
+                let chain_hash = Ok(self.source_shards[usize::from(shard.no.0)].chain_hash_at(seq));
+                FeedInput::LookedUp { shard, fetch_id, chain_hash }
             }
             FeedEffect::Read { shard, fetch_id, from, max_bytes } => {
                 let frames = Ok(self.source_shards[usize::from(shard.no.0)].read(from, max_bytes));
@@ -311,7 +316,7 @@ impl Simulation {
 
     // Handling of responses at the sink (the mirroring side).
 
-    pub(super) fn handle_response(&mut self, id: u64, reply: Reply) {
+    pub(super) fn handle_response(&mut self, id: u64, reply: SourceReply) {
         if !self.is_delivering(id) {
             return;
         }
@@ -321,11 +326,11 @@ impl Simulation {
             return;
         };
         let effect = match reply {
-            Reply::Pong(round_trip) => {
+            SourceReply::Pong(round_trip) => {
                 return self
                     .step_link(ConnectionsInput::Received(connection_id, LinkInput::Pong(round_trip)));
             }
-            Reply::Feed(effect) => effect,
+            SourceReply::Feed(effect) => effect,
         };
         let input = match effect {
             FeedEffect::Mark(shard, mark) => LinkInput::Mark(shard, mark),

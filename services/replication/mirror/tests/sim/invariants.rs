@@ -104,7 +104,7 @@ impl Invariants {
         }
     }
 
-    /// Discards the buffered batches after the sink has crashed.
+    /// Discards the buffered batches after the mirroring side has crashed.
     pub fn clear_buffered(&mut self) {
         self.buffered_batches.clear();
     }
@@ -119,8 +119,8 @@ impl Invariants {
     ) {
         self.buffered_batches.retain(|&(shard_index, seq, _)| mirrors[shard_index].applied_seq() < seq);
         let buffered_bytes: u64 = self.buffered_batches.iter().map(|&(_, _, bytes)| bytes).sum();
-        // Allow for the credit overdraft of closed connections, whose frames are still buffered although no connection
-        // accounts for them.
+        // Closed connections may each have exceeded their credit by one frame. Those frames are still buffered, but no
+        // connection accounts for them.
         let max_overdraft_bytes = (max_connections - 1) * MAX_FRAME_BYTES;
         let outstanding_bytes = unused_credit.iter().sum::<i64>().saturating_add_unsigned(buffered_bytes);
         let limit_bytes = credit_bytes.max(buffered_bytes) + max_overdraft_bytes;

@@ -1,6 +1,6 @@
 //! Deterministic simulation of a link between two sites, driven by one seed.
 //!
-//! It runs the real cores (`Replica` at both ends, `Feed` and `Connections`). The source region has one or more nodes
+//! It runs the real cores (`Replica` at both ends, `Feed` and `LinkConnections`). The source region has one or more nodes
 //! that each hold some shards; a single replica stands in for all replicas of a shard. The drivers are simulated:
 //! ordered channels and disks with delays, a TCP-like network that can be cut at any message or go silent forever,
 //! process crashes and clock jumps.
@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event as BatchEvent};
 use meridian_mirror::{
-    ConnectionId, Connections, ConnectionsInput, FaultReason, Feed, FeedEffect, FeedInput, LinkConfig,
+    ConnectionId, ConnectionsInput, FaultReason, Feed, FeedEffect, FeedInput, LinkConfig, LinkConnections,
     LinkEffect, MirrorState, SourceMark,
 };
 use meridian_shard::{Input, Publish, RequestId, ShardKind};
@@ -28,11 +28,11 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
 use invariants::Invariants;
-use site::{Observation, SimShard};
+use site::{ReplicaOutput, SimShard};
 
 pub const SHARD_COUNT: usize = 3;
 /// How long faults are injected.
-const CHAOS_MS: u64 = 2_500;
+const FAULT_PERIOD_MS: u64 = 2_500;
 /// How long the link may take to converge after the faults stop.
 const RECOVERY_TIMEOUT_MS: u64 = 600_000;
 /// The clocks' starting value, which leaves room to jump back.
@@ -43,15 +43,15 @@ const CLOCK_BASE_MS: u64 = 10_000_000;
 pub struct Coverage {
     pub mirrored_frames: u64,
     pub source_crashes: u64,
-    pub sink_crashes: u64,
+    pub mirror_crashes: u64,
     pub connection_cuts: u64,
     pub black_holes: u64,
     pub clock_jumps: u64,
     pub lost_reads: u64,
     pub stalls: u64,
     pub behind_rejections: u64,
-    pub chain_differs: u64,
-    pub origin_shorter: u64,
+    pub divergence_faults: u64,
+    pub origin_shorter_faults: u64,
     pub credit_overdrafts: u64,
     pub stale_events: u64,
     pub extra_connections_opened: u64,
@@ -62,26 +62,26 @@ pub struct Coverage {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Side {
+enum LinkSide {
     Source,
     Sink,
 }
 
-/// A message from the source to the sink (the mirroring side).
-enum Reply {
+/// A message from the source to the mirroring side.
+enum SourceReply {
     Feed(FeedEffect),
     Pong(Duration),
 }
 
 enum SimEvent {
     Publish,
-    Flush(Side, usize),
-    Checkpoint(Side),
-    Start(Side),
+    Flush(LinkSide, usize),
+    Checkpoint(LinkSide),
+    Start(LinkSide),
     /// A message in flight to the source.
     Request(u64, LinkEffect),
-    /// A message in flight to the sink.
-    Response(u64, Reply),
+    /// A message in flight to the mirroring side.
+    Response(u64, SourceReply),
     /// A disk read of the source.
     DiskRead(u64, FeedEffect),
     SourceAdvanced(u64, usize, SourceMark),
@@ -94,13 +94,13 @@ enum SimEvent {
     Connect(u64),
     /// An attempt to open an extra connection completes.
     Open(u64, NodeId, u64),
-    /// The sink notices that a connection is lost.
+    /// The mirroring side notices that a connection is lost.
     ConnectionLost(u64),
     Fault,
 }
 
 /// The source's end of a connection.
-struct Session {
+struct SourceSession {
     feed: Feed,
     watched_shards: BTreeSet<usize>,
     granted_bytes: u64,
@@ -108,14 +108,14 @@ struct Session {
 }
 
 /// The network's view of a connection.
-struct Conn {
+struct SimConnection {
     id: ConnectionId,
     node: NodeId,
     is_open: bool,
     /// Whether the connection silently drops all messages.
     is_black_hole: bool,
-    session: Option<Session>,
-    /// Credit that the sink has granted and not withdrawn, in bytes.
+    session: Option<SourceSession>,
+    /// Credit that the mirroring side has granted and not withdrawn, in bytes.
     granted_bytes: u64,
     received_bytes: u64,
 }
@@ -130,19 +130,19 @@ pub struct Simulation {
     /// The arrival time of each channel's last message, used to preserve order.
     last_arrival_ms: BTreeMap<(&'static str, u64), u64>,
     source_shards: Vec<SimShard>,
-    sink_shards: Vec<SimShard>,
+    mirror_shards: Vec<SimShard>,
     source_up: bool,
-    sink_up: bool,
+    mirror_up: bool,
     boot_count: u64,
-    /// Counts the sink's restarts. Events from an earlier generation are dropped.
-    sink_generation: u64,
-    link: Connections,
+    /// Number of restarts of the mirroring side. Simulation events scheduled before its last restart are dropped.
+    mirror_restart_count: u64,
+    link: LinkConnections,
     config: LinkConfig,
     /// The connections that at least one end considers open.
-    conns: BTreeMap<u64, Conn>,
+    conns: BTreeMap<u64, SimConnection>,
     last_conn_id: u64,
-    /// The connections that the sink considers open.
-    sink_conns: BTreeMap<ConnectionId, u64>,
+    /// The connections that the mirroring side considers open.
+    mirror_conns: BTreeMap<ConnectionId, u64>,
     /// The current attempt number of each connection being opened.
     pending_dials: BTreeMap<NodeId, u64>,
     /// The number of nodes in the source region.
@@ -190,18 +190,18 @@ impl Simulation {
             source_shards: (0..SHARD_COUNT)
                 .map(|shard_index| SimShard::new(id(shard_index), ShardKind::Origin))
                 .collect(),
-            sink_shards: (0..SHARD_COUNT)
+            mirror_shards: (0..SHARD_COUNT)
                 .map(|shard_index| SimShard::new(id(shard_index), ShardKind::Mirror))
                 .collect(),
             source_up: false,
-            sink_up: false,
+            mirror_up: false,
             boot_count: 0,
-            sink_generation: 0,
-            link: Connections::new(config, NodeId(9)),
+            mirror_restart_count: 0,
+            link: LinkConnections::new(config, NodeId(9)),
             config,
             conns: BTreeMap::new(),
             last_conn_id: 0,
-            sink_conns: BTreeMap::new(),
+            mirror_conns: BTreeMap::new(),
             pending_dials: BTreeMap::new(),
             source_node_count,
             replica_nodes,
@@ -221,12 +221,12 @@ impl Simulation {
             coverage,
             rng,
         };
-        sim.start(Side::Source);
-        sim.start(Side::Sink);
+        sim.start(LinkSide::Source);
+        sim.start(LinkSide::Sink);
         sim.schedule(0, SimEvent::Publish);
         sim.schedule(100, SimEvent::Fault);
-        sim.schedule(50, SimEvent::Checkpoint(Side::Source));
-        sim.schedule(50, SimEvent::Checkpoint(Side::Sink));
+        sim.schedule(50, SimEvent::Checkpoint(LinkSide::Source));
+        sim.schedule(50, SimEvent::Checkpoint(LinkSide::Sink));
         sim
     }
 
@@ -242,17 +242,20 @@ impl Simulation {
     pub fn run_with_divergence(mut self) -> (u64, Coverage) {
         self.run_chaos();
         // The mirror needs at least one frame to diverge from.
-        while self.sink_shards.iter().all(|shard| shard.durable_frames.is_empty()) {
+        while self.mirror_shards.iter().all(|shard| shard.durable_frames.is_empty()) {
             self.step();
         }
         let shard_index = self.rng.random_range(0..SHARD_COUNT);
-        let shard_index = if self.sink_shards[shard_index].durable_frames.is_empty() {
-            self.sink_shards.iter().position(|shard| !shard.durable_frames.is_empty()).unwrap_or(shard_index)
+        let shard_index = if self.mirror_shards[shard_index].durable_frames.is_empty() {
+            self.mirror_shards
+                .iter()
+                .position(|shard| !shard.durable_frames.is_empty())
+                .unwrap_or(shard_index)
         } else {
             shard_index
         };
-        self.crash(Side::Source);
-        let retained_count = self.rng.random_range(0..self.sink_shards[shard_index].durable_frames.len());
+        self.crash(LinkSide::Source);
+        let retained_count = self.rng.random_range(0..self.mirror_shards[shard_index].durable_frames.len());
         let reset_promise = self.rng.random_bool(0.5);
         self.source_shards[shard_index].rewind(retained_count, reset_promise);
         self.diverged_shard = Some(shard_index);
@@ -263,11 +266,11 @@ impl Simulation {
         }
         self.stop_faults();
         self.run_until_converged();
-        let status = self.link.status(self.time(Side::Sink));
-        let fault = status.faults.iter().find(|fault| fault.shard == self.sink_shards[shard_index].id);
+        let status = self.link.status(self.skewed_time(LinkSide::Sink));
+        let fault = status.faults.iter().find(|fault| fault.shard == self.mirror_shards[shard_index].id);
         match fault.map(|fault| fault.reason) {
-            Some(FaultReason::ChainDiffers) => self.coverage.chain_differs += 1,
-            Some(FaultReason::OriginShorter) => self.coverage.origin_shorter += 1,
+            Some(FaultReason::ChainDiffers) => self.coverage.divergence_faults += 1,
+            Some(FaultReason::OriginShorter) => self.coverage.origin_shorter_faults += 1,
             other => panic!("seed {}: the link should be faulted, but is {other:?}", self.seed),
         }
         assert_eq!(status.faults.len(), 1, "seed {}: {:?}", self.seed, status.faults);
@@ -275,7 +278,7 @@ impl Simulation {
     }
 
     fn run_chaos(&mut self) {
-        while self.now_ms < CHAOS_MS {
+        while self.now_ms < FAULT_PERIOD_MS {
             self.step();
         }
     }
@@ -298,10 +301,10 @@ impl Simulation {
             self.step();
         }
         for shard_index in (0..SHARD_COUNT).filter(|shard_index| Some(*shard_index) != self.diverged_shard) {
-            self.invariants.check_caught_up(shard_index, &self.sink_shards[shard_index]);
-            self.coverage.mirrored_frames += self.sink_shards[shard_index].durable_frames.len() as u64;
+            self.invariants.check_caught_up(shard_index, &self.mirror_shards[shard_index]);
+            self.coverage.mirrored_frames += self.mirror_shards[shard_index].durable_frames.len() as u64;
         }
-        let status = self.link.status(self.time(Side::Sink));
+        let status = self.link.status(self.skewed_time(LinkSide::Sink));
         if self.diverged_shard.is_none() {
             assert_eq!((status.lag_events, status.lag_bytes), (0, 0), "seed {}", self.seed);
             assert!(status.faults.is_empty(), "seed {}: {:?}", self.seed, status.faults);
@@ -312,32 +315,32 @@ impl Simulation {
     /// Whether all shards are caught up, durable and reported, and all credit is refunded.
     fn has_converged(&self) -> bool {
         let active_connections =
-            || self.sink_conns.values().filter_map(|conn| self.conns.get(conn)?.session.as_ref());
-        if active_connections().count() != self.sink_conns.len()
-            || !self.sink_conns.contains_key(&ConnectionId::Main)
+            || self.mirror_conns.values().filter_map(|conn| self.conns.get(conn)?.session.as_ref());
+        if active_connections().count() != self.mirror_conns.len()
+            || !self.mirror_conns.contains_key(&ConnectionId::Main)
         {
             return false;
         }
-        let caught_up = (0..SHARD_COUNT).filter(|shard_index| Some(*shard_index) != self.diverged_shard).all(
-            |shard_index| {
-                let (source, sink) = (&self.source_shards[shard_index], &self.sink_shards[shard_index]);
-                let end = source.appended_seq();
+        let all_caught_up = (0..SHARD_COUNT)
+            .filter(|shard_index| Some(*shard_index) != self.diverged_shard)
+            .all(|shard_index| {
+                let (source, mirror) = (&self.source_shards[shard_index], &self.mirror_shards[shard_index]);
+                let source_end_seq = source.appended_seq();
                 source.is_ready()
-                    && source.applied_seq() == end
-                    && sink.applied_seq() == end
-                    && self.durable_marks.get(&sink.id) == Some(&Seq(end))
-            },
-        );
-        let faulted = self.diverged_shard.is_none_or(|shard_index| {
-            let status = self.link.status(self.time(Side::Sink));
+                    && source.applied_seq() == source_end_seq
+                    && mirror.applied_seq() == source_end_seq
+                    && self.durable_marks.get(&mirror.id) == Some(&Seq(source_end_seq))
+            });
+        let is_divergence_reported = self.diverged_shard.is_none_or(|shard_index| {
+            let status = self.link.status(self.skewed_time(LinkSide::Sink));
             self.source_shards[shard_index].is_ready()
-                && status.faults.iter().any(|fault| fault.shard == self.sink_shards[shard_index].id)
+                && status.faults.iter().any(|fault| fault.shard == self.mirror_shards[shard_index].id)
         });
         let unused_credit: i64 = active_connections()
             .map(|session| session.granted_bytes as i64 - session.pushed_bytes as i64)
             .sum();
-        caught_up
-            && faulted
+        all_caught_up
+            && is_divergence_reported
             && self.pending_dials.is_empty()
             && unused_credit == self.config.credit_bytes as i64
     }
@@ -345,7 +348,7 @@ impl Simulation {
     fn describe_state(&self) -> String {
         let logs: Vec<String> = (0..SHARD_COUNT)
             .map(|shard_index| {
-                let (source, sink) = (&self.source_shards[shard_index], &self.sink_shards[shard_index]);
+                let (source, sink) = (&self.source_shards[shard_index], &self.mirror_shards[shard_index]);
                 format!(
                     "{}/{} → {}/{}",
                     source.applied_seq(),
@@ -355,8 +358,9 @@ impl Simulation {
                 )
             })
             .collect();
-        let session =
-            |conn: &Conn| conn.session.as_ref().map(|session| (session.granted_bytes, session.pushed_bytes));
+        let session = |conn: &SimConnection| {
+            conn.session.as_ref().map(|session| (session.granted_bytes, session.pushed_bytes))
+        };
         let credit: Vec<_> = self.conns.values().map(|conn| (conn.id, conn.node, session(conn))).collect();
         format!(
             "applied/appended {logs:?}, given and pushed {credit:?} of {}, board {:?}, holders {:?}, link {:?}",
@@ -365,7 +369,7 @@ impl Simulation {
     }
 
     /// Returns a site's skewed clock.
-    fn time(&self, side: Side) -> Timestamp {
+    fn skewed_time(&self, side: LinkSide) -> Timestamp {
         Timestamp((CLOCK_BASE_MS + self.now_ms).saturating_add_signed(self.clock_skew_ms[side as usize]))
     }
 
@@ -396,7 +400,7 @@ impl Simulation {
             SimEvent::Flush(side, shard_index) => self.flush(side, shard_index),
             SimEvent::Checkpoint(side) => {
                 let shard_index = self.rng.random_range(0..SHARD_COUNT);
-                self.shards(side)[shard_index].checkpointed_index();
+                self.shards(side)[shard_index].checkpoint_index();
                 let delay_ms = self.random_up_to(300);
                 self.schedule(delay_ms, SimEvent::Checkpoint(side));
             }
@@ -408,7 +412,7 @@ impl Simulation {
                 let shard = self.source_shards[shard_index].id;
                 self.step_feed(conn, FeedInput::Advanced(shard, mark));
             }
-            SimEvent::Open(generation, node, attempt) if generation == self.sink_generation => {
+            SimEvent::Open(generation, node, attempt) if generation == self.mirror_restart_count => {
                 self.finish_dial(node, attempt)
             }
             SimEvent::SendMarks(conn, count) => {
@@ -421,9 +425,9 @@ impl Simulation {
                     self.schedule(100, SimEvent::SendMarks(conn, count + 1));
                 }
             }
-            SimEvent::PollMirror(generation, shard_index) if generation == self.sink_generation => {
+            SimEvent::PollMirror(generation, shard_index) if generation == self.mirror_restart_count => {
                 self.poll_scheduled[shard_index] = false;
-                if let Some(state) = self.sink_shards[shard_index].mirror_state() {
+                if let Some(state) = self.mirror_shards[shard_index].mirror_state() {
                     let delay_ms = self.random_up_to(8);
                     self.schedule_in_order(
                         ("copies", generation),
@@ -432,23 +436,25 @@ impl Simulation {
                     );
                 }
             }
-            SimEvent::MirrorChanged(generation, shard_index, state) if generation == self.sink_generation => {
-                let shard = self.sink_shards[shard_index].id;
+            SimEvent::MirrorChanged(generation, shard_index, state)
+                if generation == self.mirror_restart_count =>
+            {
+                let shard = self.mirror_shards[shard_index].id;
                 (shard.no.0, state.appended_seq.0, state.durable_seq.0).hash(&mut self.trace_hasher);
                 self.step_link(ConnectionsInput::MirrorChanged(shard, *state));
             }
             SimEvent::Append(generation, shard_index, epoch, frames)
-                if generation == self.sink_generation =>
+                if generation == self.mirror_restart_count =>
             {
                 for frame in frames {
-                    self.step_shard(Side::Sink, shard_index, Input::Mirror { epoch, frame });
+                    self.step_shard(LinkSide::Sink, shard_index, Input::Mirror { epoch, frame });
                 }
             }
-            SimEvent::Tick(generation) if generation == self.sink_generation => {
+            SimEvent::Tick(generation) if generation == self.mirror_restart_count => {
                 self.step_link(ConnectionsInput::Tick);
                 self.schedule(100, SimEvent::Tick(generation));
             }
-            SimEvent::Connect(generation) if generation == self.sink_generation => self.connect(),
+            SimEvent::Connect(generation) if generation == self.mirror_restart_count => self.connect(),
             SimEvent::ConnectionLost(conn) => self.on_lost(conn),
             SimEvent::Fault => self.inject_fault(),
             _ => self.coverage.stale_events += 1,
@@ -460,8 +466,8 @@ impl Simulation {
         for shard_index in 0..SHARD_COUNT {
             self.invariants.record_committed(shard_index, &self.source_shards[shard_index]);
         }
-        if !self.sink_conns.is_empty() && self.diverged_shard.is_none() {
-            let active_connections = self.sink_conns.values().filter_map(|conn| self.conns.get(conn));
+        if !self.mirror_conns.is_empty() && self.diverged_shard.is_none() {
+            let active_connections = self.mirror_conns.values().filter_map(|conn| self.conns.get(conn));
             let unused_credit: Vec<i64> = active_connections
                 .map(|conn| conn.granted_bytes as i64 - conn.received_bytes as i64)
                 .collect();
@@ -472,42 +478,42 @@ impl Simulation {
                 self.config.credit_bytes,
                 &unused_credit,
                 max_connections,
-                &self.sink_shards,
+                &self.mirror_shards,
             );
         }
     }
 
-    fn is_up(&self, side: Side) -> bool {
+    fn is_up(&self, side: LinkSide) -> bool {
         match side {
-            Side::Source => self.source_up,
-            Side::Sink => self.sink_up,
+            LinkSide::Source => self.source_up,
+            LinkSide::Sink => self.mirror_up,
         }
     }
 
-    fn shards(&mut self, side: Side) -> &mut Vec<SimShard> {
+    fn shards(&mut self, side: LinkSide) -> &mut Vec<SimShard> {
         match side {
-            Side::Source => &mut self.source_shards,
-            Side::Sink => &mut self.sink_shards,
+            LinkSide::Source => &mut self.source_shards,
+            LinkSide::Sink => &mut self.mirror_shards,
         }
     }
 
-    // Starting and crashing the source and the sink.
+    // Starting and crashing either side of the link.
 
-    fn start(&mut self, side: Side) {
+    fn start(&mut self, side: LinkSide) {
         self.boot_count += 1;
         let boot = self.boot_count;
-        let now = self.time(side).0;
+        let now = self.skewed_time(side).0;
         for shard_index in 0..SHARD_COUNT {
             let mut observations = Vec::new();
             self.shards(side)[shard_index].start(boot, now, &mut observations);
             self.after_replica_step(side, shard_index, observations);
         }
         match side {
-            Side::Source => self.source_up = true,
-            Side::Sink => {
-                self.sink_up = true;
-                self.link = Connections::new(self.config, NodeId(9));
-                let generation = self.sink_generation;
+            LinkSide::Source => self.source_up = true,
+            LinkSide::Sink => {
+                self.mirror_up = true;
+                self.link = LinkConnections::new(self.config, NodeId(9));
+                let generation = self.mirror_restart_count;
                 self.schedule(0, SimEvent::Tick(generation));
                 let delay_ms = self.random_up_to(100);
                 self.schedule(delay_ms, SimEvent::Connect(generation));
@@ -515,7 +521,7 @@ impl Simulation {
         }
     }
 
-    fn crash(&mut self, side: Side) {
+    fn crash(&mut self, side: LinkSide) {
         for shard_index in 0..SHARD_COUNT {
             let queued_writes = self.shards(side)[shard_index].queued_writes() as u64;
             let retained_count = self.random_up_to(queued_writes) as usize;
@@ -523,21 +529,21 @@ impl Simulation {
             self.flush_scheduled[side as usize][shard_index] = false;
         }
         match side {
-            Side::Source => {
+            LinkSide::Source => {
                 self.source_up = false;
                 self.durable_marks.clear();
                 for conn in self.conns.keys().copied().collect::<Vec<_>>() {
                     self.cut_connection(conn);
                 }
             }
-            Side::Sink => {
-                self.sink_up = false;
-                self.sink_generation += 1;
-                self.sink_conns.clear();
+            LinkSide::Sink => {
+                self.mirror_up = false;
+                self.mirror_restart_count += 1;
+                self.mirror_conns.clear();
                 self.pending_dials.clear();
                 self.poll_scheduled = vec![false; SHARD_COUNT];
                 self.invariants.clear_buffered();
-                self.coverage.stalls += self.link.status(self.time(Side::Sink)).stall_count;
+                self.coverage.stalls += self.link.status(self.skewed_time(LinkSide::Sink)).stall_count;
                 self.conns.clear();
             }
         }
@@ -545,27 +551,27 @@ impl Simulation {
         self.schedule(delay_ms, SimEvent::Start(side));
     }
 
-    fn step_shard(&mut self, side: Side, shard_index: usize, input: Input) {
-        let now = self.time(side).0;
+    fn step_shard(&mut self, side: LinkSide, shard_index: usize, input: Input) {
+        let now = self.skewed_time(side).0;
         let mut observations = Vec::new();
         self.shards(side)[shard_index].step(input, now, &mut observations);
         self.after_replica_step(side, shard_index, observations);
     }
 
     /// Checks a replica's outputs and schedules the resulting flush and notifications.
-    fn after_replica_step(&mut self, side: Side, shard_index: usize, observations: Vec<Observation>) {
+    fn after_replica_step(&mut self, side: LinkSide, shard_index: usize, observations: Vec<ReplicaOutput>) {
         for observation in observations {
             match (side, observation) {
-                (Side::Sink, Observation::Appended(frame)) => {
+                (LinkSide::Sink, ReplicaOutput::Appended(frame)) => {
                     self.invariants.check_mirrored(shard_index, &frame)
                 }
-                (Side::Source, Observation::Acked(ack)) => {
+                (LinkSide::Source, ReplicaOutput::Acked(ack)) => {
                     self.invariants.check_ack(shard_index, ack, &self.source_shards[shard_index])
                 }
-                (Side::Sink, Observation::Acked(_)) => {
+                (LinkSide::Sink, ReplicaOutput::Acked(_)) => {
                     panic!("seed {}: a mirror must not acknowledge a publish", self.seed)
                 }
-                (Side::Source, Observation::Appended(_)) => {}
+                (LinkSide::Source, ReplicaOutput::Appended(_)) => {}
             }
         }
         if self.shards(side)[shard_index].queued_writes() > 0
@@ -577,28 +583,28 @@ impl Simulation {
             self.schedule(delay_ms, SimEvent::Flush(side, shard_index));
         }
         match side {
-            Side::Source => self.notify_watchers(shard_index),
-            Side::Sink if !self.poll_scheduled[shard_index] => {
+            LinkSide::Source => self.notify_watchers(shard_index),
+            LinkSide::Sink if !self.poll_scheduled[shard_index] => {
                 self.poll_scheduled[shard_index] = true;
                 let delay_ms = self.random_up_to(5);
-                let generation = self.sink_generation;
+                let generation = self.mirror_restart_count;
                 self.schedule(delay_ms, SimEvent::PollMirror(generation, shard_index));
             }
-            Side::Sink => {}
+            LinkSide::Sink => {}
         }
     }
 
     /// Syncs a random prefix of a shard's queued writes.
-    fn flush(&mut self, side: Side, shard_index: usize) {
+    fn flush(&mut self, side: LinkSide, shard_index: usize) {
         if !self.flush_scheduled[side as usize][shard_index] {
             return;
         }
         self.flush_scheduled[side as usize][shard_index] = false;
         let queued_writes = self.shards(side)[shard_index].queued_writes() as u64;
-        let count = 1 + self.random_up_to(queued_writes);
-        let now = self.time(side).0;
+        let flush_count = 1 + self.random_up_to(queued_writes);
+        let now = self.skewed_time(side).0;
         let mut observations = Vec::new();
-        for _ in 0..count {
+        for _ in 0..flush_count {
             if !self.shards(side)[shard_index].flush_one(now, &mut observations) {
                 break;
             }
@@ -620,10 +626,10 @@ impl Simulation {
                 producer: None,
                 partitioning: None,
             };
-            let now = self.time(Side::Source).0;
+            let now = self.skewed_time(LinkSide::Source).0;
             let mut observations = Vec::new();
             self.source_shards[shard_index].publish(publish, now, &mut observations);
-            self.after_replica_step(Side::Source, shard_index, observations);
+            self.after_replica_step(LinkSide::Source, shard_index, observations);
         }
         if !self.faults_stopped {
             let delay_ms = self.random_up_to(60);
@@ -641,11 +647,11 @@ impl Simulation {
         match self.rng.random_range(0..15) {
             0 | 1 if self.source_up => {
                 self.coverage.source_crashes += 1;
-                self.crash(Side::Source);
+                self.crash(LinkSide::Source);
             }
-            2 | 3 if self.sink_up => {
-                self.coverage.sink_crashes += 1;
-                self.crash(Side::Sink);
+            2 | 3 if self.mirror_up => {
+                self.coverage.mirror_crashes += 1;
+                self.crash(LinkSide::Sink);
             }
             4..=6 if conn.is_some() => {
                 self.coverage.connection_cuts += 1;
@@ -688,9 +694,10 @@ impl Simulation {
     }
 
     fn random_connection(&mut self) -> Option<u64> {
-        let open: Vec<u64> = self.conns.iter().filter(|(_, conn)| conn.is_open).map(|(id, _)| *id).collect();
-        let pick = self.rng.random_range(0..open.len().max(1));
-        open.get(pick).copied()
+        let open_conn_ids: Vec<u64> =
+            self.conns.iter().filter(|(_, conn)| conn.is_open).map(|(id, _)| *id).collect();
+        let random_index = self.rng.random_range(0..open_conn_ids.len().max(1));
+        open_conn_ids.get(random_index).copied()
     }
 }
 

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use meridian_mirror::{FaultReason, MirrorState, ShardFault, SourceMark};
 use meridian_shard::{
-    Ack, Effect, Election, Input, Placement, Publish, Recovery, Replica, ReplicationError, ShardKind,
-    ShardTotals, SoleReplica,
+    Ack, Effect, Election, Input, Placement, Publish, RecoveredState, Replica, ReplicationError, ShardKind,
+    ShardTotals, SingleNodePlacement,
 };
 use meridian_storage::{AppliedMark, ChainHash, Frame, FrameKind};
 use meridian_types::{Boot, Hlc, LeaderEpoch, NodeId, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
@@ -15,7 +15,7 @@ use meridian_types::{Boot, Hlc, LeaderEpoch, NodeId, Offset, Partition, Seq, Sha
 const NODE: NodeId = NodeId(1);
 
 /// An output of a replica that the invariant checks inspect.
-pub enum Observation {
+pub enum ReplicaOutput {
     /// A frame was appended to the log.
     Appended(Frame),
     /// A publish was acknowledged.
@@ -88,9 +88,9 @@ impl SimShard {
     }
 
     /// Opens the shard, replays the frames missing from its index and starts an election.
-    pub fn start(&mut self, boot: u64, now_ms: u64, observations: &mut Vec<Observation>) {
+    pub fn start(&mut self, boot: u64, now_ms: u64, observations: &mut Vec<ReplicaOutput>) {
         let index = self.checkpointed_index.clone();
-        let recovery = Recovery {
+        let recovery = RecoveredState {
             applied: index.applied_mark,
             next_offsets: index.lane_end_offsets.clone(),
             promised_epoch: self.promised_epoch,
@@ -99,7 +99,7 @@ impl SimShard {
         for frame in &self.durable_frames[index.seq().0 as usize..] {
             replica.replay(frame).expect("the frames on disk are in order");
         }
-        let election = SoleReplica { node: NODE, boot: Boot(boot) }
+        let election = SingleNodePlacement { node: NODE, boot: Boot(boot) }
             .start_election(self.id, replica.promised_epoch(), replica.log_end().to_log_end())
             .expect("the only node elects itself");
         let epoch = election.epoch;
@@ -119,7 +119,7 @@ impl SimShard {
         }
     }
 
-    pub fn step(&mut self, input: Input, now_ms: u64, observations: &mut Vec<Observation>) {
+    pub fn step(&mut self, input: Input, now_ms: u64, observations: &mut Vec<ReplicaOutput>) {
         let Some(process) = &mut self.process else { return };
         let mut effects = Vec::new();
         process.replica.step(input, Timestamp(now_ms), &mut effects);
@@ -127,7 +127,7 @@ impl SimShard {
             let Some(process) = &mut self.process else { return };
             match effect {
                 Effect::Append(frame) => {
-                    observations.push(Observation::Appended(frame.clone()));
+                    observations.push(ReplicaOutput::Appended(frame.clone()));
                     process.queued_writes.push_back(QueuedWrite::Frame(frame));
                 }
                 Effect::Promise(promise) => {
@@ -139,7 +139,7 @@ impl SimShard {
                     }
                     self.step(Input::Applied(through), now_ms, observations);
                 }
-                Effect::Ack { ack, .. } => observations.push(Observation::Acked(ack)),
+                Effect::Ack { ack, .. } => observations.push(ReplicaOutput::Acked(ack)),
                 Effect::RespondToFence(_) => {
                     let election = process.election.clone();
                     self.step(Input::Elected(election), now_ms, observations);
@@ -148,7 +148,7 @@ impl SimShard {
                 Effect::WriteDoubt { .. }
                 | Effect::Truncate { .. }
                 | Effect::Send { .. }
-                | Effect::Feed { .. }
+                | Effect::StartFeeding { .. }
                 | Effect::StopFeeding => {
                     panic!("a single-node region has no followers")
                 }
@@ -157,19 +157,19 @@ impl SimShard {
         }
     }
 
-    pub fn publish(&mut self, publish: Publish, now_ms: u64, observations: &mut Vec<Observation>) {
+    pub fn publish(&mut self, publish: Publish, now_ms: u64, observations: &mut Vec<ReplicaOutput>) {
         self.step(Input::Publish(publish), now_ms, observations);
     }
 
     /// Confirms the oldest queued write. Returns false if there was none.
-    pub fn flush_one(&mut self, now_ms: u64, observations: &mut Vec<Observation>) -> bool {
+    pub fn flush_one(&mut self, now_ms: u64, observations: &mut Vec<ReplicaOutput>) -> bool {
         let Some(process) = &mut self.process else { return false };
         match process.queued_writes.pop_front() {
             Some(QueuedWrite::Frame(frame)) => {
-                let (seq, chain) = (frame.header.seq, frame.header.chain_hash);
+                let (seq, chain_hash) = (frame.header.seq, frame.header.chain_hash);
                 self.durable_frames.push(frame);
                 assert_eq!(self.durable_frames.len() as u64, seq.0, "a log has no hole and no twin");
-                self.step(Input::Flushed { seq, chain }, now_ms, observations);
+                self.step(Input::Flushed { seq, chain_hash }, now_ms, observations);
                 true
             }
             Some(QueuedWrite::Promise(epoch)) => {
@@ -186,7 +186,7 @@ impl SimShard {
     }
 
     /// Makes the current index durable.
-    pub fn checkpointed_index(&mut self) {
+    pub fn checkpoint_index(&mut self) {
         if let Some(process) = &self.process {
             self.checkpointed_index = process.index.clone();
         }
@@ -215,7 +215,7 @@ impl SimShard {
         self.process.as_ref().is_some_and(|process| process.fault.is_some())
     }
 
-    /// Returns the shard's mark as a link's source.
+    /// Returns the position that this shard reports when it is a link's source.
     pub fn source_mark(&self) -> SourceMark {
         let index = self.process.as_ref().map(|process| &process.index);
         SourceMark {
@@ -230,12 +230,12 @@ impl SimShard {
     /// Returns the shard's state as a mirror, or `None` while the process is down.
     pub fn mirror_state(&self) -> Option<MirrorState> {
         let process = self.process.as_ref()?;
-        let marks = process.replica.marks();
+        let log_positions = process.replica.marks();
         Some(MirrorState {
-            appended_seq: marks.appended,
+            appended_seq: log_positions.appended,
             chain_hash: process.replica.chain_hash(),
-            durable_seq: marks.applied,
-            applied_seq: marks.applied,
+            durable_seq: log_positions.applied,
+            applied_seq: log_positions.applied,
             is_past_incarnation: false,
             totals: process.index.totals,
             hlc: process.index.hlc(),
@@ -243,7 +243,7 @@ impl SimShard {
             is_follower: false,
             fault: process.fault.as_ref().map(|fault| ShardFault {
                 shard: self.id,
-                seq: marks.appended.next(),
+                seq: log_positions.appended.next(),
                 reason: FaultReason::ChainDiffers,
                 message: fault.to_string(),
             }),
@@ -261,12 +261,12 @@ impl SimShard {
 
     /// Returns applied frames starting at `from_seq`, up to `max_bytes` but at least one if available.
     pub fn read(&self, from_seq: Seq, max_bytes: u64) -> Vec<Frame> {
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         let applied_frames = &self.durable_frames[..self.applied_seq() as usize];
         let frames = applied_frames.iter().skip(from_seq.0 as usize - 1).take_while(|frame| {
-            let fits = bytes == 0 || bytes + frame.encoded_len() as u64 <= max_bytes;
-            bytes += frame.encoded_len() as u64;
-            fits
+            let fits_in_limit = total_bytes == 0 || total_bytes + frame.encoded_len() as u64 <= max_bytes;
+            total_bytes += frame.encoded_len() as u64;
+            fits_in_limit
         });
         frames.cloned().collect()
     }

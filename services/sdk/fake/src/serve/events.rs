@@ -87,14 +87,20 @@ impl EventService for FakeService {
             let stream = state.stream_with_id(start.stream.as_ref(), start.stream_id)?;
             Ok::<_, ApiError>((stream.start_cursor(&from)?, stream.partitions()))
         })?;
-        let started = v1::SubscribeStarted {
+        let started_message = v1::SubscribeStarted {
             stream_id: start_cursor.stream.0,
             partitions,
             cursor: start_cursor.to_bytes().into(),
             latest_by_key: false,
         };
         let (messages, receiver) = mpsc::channel(RESPONSE_QUEUE_LEN);
-        tokio::spawn(serve_subscription(self.clone(), (start, started), start_cursor, requests, messages));
+        tokio::spawn(serve_subscription(
+            self.clone(),
+            (start, started_message),
+            start_cursor,
+            requests,
+            messages,
+        ));
         Ok(Response::new(ReceiverStream::new(receiver).boxed()))
     }
 
@@ -136,17 +142,17 @@ fn is_before(batch: &v1::Batch, time_ms: u64) -> bool {
 /// Sends batches within the reader's credit, until the reader or the stream is gone.
 async fn serve_subscription(
     service: FakeService,
-    (start, started): (v1::SubscribeStart, v1::SubscribeStarted),
+    (start, started_message): (v1::SubscribeStart, v1::SubscribeStarted),
     mut next: Cursor,
     mut requests: Streaming<v1::SubscribeRequest>,
     messages: mpsc::Sender<Result<v1::SubscribeResponse, Status>>,
 ) -> Option<()> {
-    let send =
+    let send_message =
         async |message| messages.send(Ok(v1::SubscribeResponse { response: Some(message) })).await.ok();
     let mut change_rx = service.0.subscribe();
     let mut credit_bytes = start.credit_bytes as i64;
-    let mut last_mark: Option<Cursor> = None;
-    send(Message::Started(started)).await?;
+    let mut last_reported_cursor: Option<Cursor> = None;
+    send_message(Message::Started(started_message)).await?;
     loop {
         change_rx.mark_unchanged();
         while credit_bytes > 0 {
@@ -158,20 +164,20 @@ async fn serve_subscription(
             let Some(batch) = batch else { break };
             if start.not_before_ms.is_some_and(|time| is_before(&batch, time)) {
                 let (first, next) = (batch.first_wanted, batch.base_offset + u64::from(batch.events));
-                send(Message::Skipped(v1::Skipped { lane: batch.lane, first, next })).await?;
+                send_message(Message::Skipped(v1::Skipped { lane: batch.lane, first, next })).await?;
                 continue;
             }
             credit_bytes -= batch.batch.len() as i64;
-            send(Message::Batch(batch)).await?;
+            send_message(Message::Batch(batch)).await?;
         }
-        if credit_bytes > 0 && last_mark.as_ref() != Some(&next) {
-            send(Message::Mark(v1::Mark {
+        if credit_bytes > 0 && last_reported_cursor.as_ref() != Some(&next) {
+            send_message(Message::Mark(v1::Mark {
                 cursor: next.to_bytes().into(),
                 caught_up: true,
                 stalled: vec![],
             }))
             .await?;
-            last_mark = Some(next.clone());
+            last_reported_cursor = Some(next.clone());
         }
         tokio::select! {
             request = requests.next() => match request?.ok()?.request? {

@@ -23,8 +23,8 @@ impl GroupService for FakeService {
                 return Ok(PollResult::RetryAt(u64::MAX));
             }
             let response = state.heartbeat(&request, now)?;
-            let has_changed = response.generation != request.generation || request.leaves;
-            Ok(if has_changed || now >= deadline_ms {
+            let has_membership_changed = response.generation != request.generation || request.leaves;
+            Ok(if has_membership_changed || now >= deadline_ms {
                 PollResult::Ready(response)
             } else {
                 PollResult::RetryAt(deadline_ms)

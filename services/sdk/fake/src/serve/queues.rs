@@ -17,15 +17,15 @@ impl QueueService for FakeService {
     ) -> Result<Response<v1::PutQueueResponse>, Status> {
         let v1::PutQueueRequest { stream, group, settings, start_cursor, start_latest } =
             request.into_inner();
-        let start = match start_cursor {
+        let start_position = match start_cursor {
             Some(cursor) => StartFrom::Cursor(parse_cursor(&cursor)?),
             None if start_latest => StartFrom::End,
             None => StartFrom::Start,
         };
         let settings = settings.unwrap_or_default();
-        let (settings, existed) = self
-            .0
-            .with_state(|state, now| state.put_queue((stream.as_ref(), &group), settings, &start, now))?;
+        let (settings, existed) = self.0.with_state(|state, now| {
+            state.put_queue((stream.as_ref(), &group), settings, &start_position, now)
+        })?;
         Ok(Response::new(v1::PutQueueResponse { settings: Some(settings), existed }))
     }
 
@@ -62,16 +62,17 @@ impl QueueService for FakeService {
         let v1::SettleRequest { stream, group, settlements, .. } = request.into_inner();
         let leases = self.0.with_state(|state, now| {
             state.record_call(|hooks| hooks.settlements.extend_from_slice(&settlements));
-            let is_lost = state.is_hook_enabled(|hooks| hooks.loses_leases);
+            let simulates_lease_loss = state.is_hook_enabled(|hooks| hooks.loses_leases);
             state.mark_changed();
             state.with_queue((stream.as_ref(), &group), now, |queue| {
-                let lease_validity =
-                    settlements.into_iter().map(|settlement| !is_lost && queue.settle(settlement, now));
-                let lease_lost = || {
+                let lease_validity = settlements
+                    .into_iter()
+                    .map(|settlement| !simulates_lease_loss && queue.settle(settlement, now));
+                let lease_lost_error = || {
                     ApiError::new(Reason::LeaseLost, "the lease has expired or was already settled").into()
                 };
                 lease_validity
-                    .map(|is_valid| v1::SettledLease { error: (!is_valid).then(lease_lost) })
+                    .map(|is_valid| v1::SettledLease { error: (!is_valid).then(lease_lost_error) })
                     .collect::<Vec<_>>()
             })
         })?;

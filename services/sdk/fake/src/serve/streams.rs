@@ -38,21 +38,21 @@ impl StreamService for FakeService {
         request: Request<v1::ListStreamsRequest>,
     ) -> Result<Response<v1::ListStreamsResponse>, Status> {
         let v1::ListStreamsRequest { tenant, name_contains, page_token, .. } = request.into_inner();
-        let is_selected = |row: &v1::Stream| {
+        let matches_name_filter = |row: &v1::Stream| {
             let name = row.name.as_ref();
             name.is_some_and(|name| name.tenant == tenant && name.stream.contains(&name_contains))
         };
         let streams: Vec<v1::Stream> = self.0.with_state(|state, _| {
-            state.streams.values().map(|stream| stream.metadata.clone()).filter(is_selected).collect()
+            state.streams.values().map(|stream| stream.metadata.clone()).filter(matches_name_filter).collect()
         });
-        let total = streams.len();
+        let stream_count = streams.len();
         let page_size =
-            if self.0.with_state(|state, _| state.hooks.is_some()) { TEST_PAGE_SIZE } else { total };
+            if self.0.with_state(|state, _| state.hooks.is_some()) { TEST_PAGE_SIZE } else { stream_count };
         let page_start: usize = page_token.parse().unwrap_or(0);
         let page_end = page_start + page_size;
-        let next_page_token = if page_end < total { page_end.to_string() } else { String::new() };
+        let next_page_token = if page_end < stream_count { page_end.to_string() } else { String::new() };
         let streams = streams.into_iter().skip(page_start).take(page_size).collect();
-        Ok(Response::new(v1::ListStreamsResponse { streams, next_page_token, total: total as u64 }))
+        Ok(Response::new(v1::ListStreamsResponse { streams, next_page_token, total: stream_count as u64 }))
     }
 
     async fn update_stream(
@@ -77,9 +77,13 @@ impl StreamService for FakeService {
         &self,
         request: Request<v1::TrimStreamRequest>,
     ) -> Result<Response<v1::TrimStreamResponse>, Status> {
-        let is_logged =
+        let is_recorded_by_hooks =
             self.0.with_state(|state, _| state.record_call(|hooks| hooks.trims.push(request.into_inner())));
-        if is_logged { Ok(Response::new(v1::TrimStreamResponse {})) } else { unsupported("trim streams") }
+        if is_recorded_by_hooks {
+            Ok(Response::new(v1::TrimStreamResponse {}))
+        } else {
+            unsupported("trim streams")
+        }
     }
 
     async fn list_deletions(

@@ -8,20 +8,22 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 
-/// The ID of the cluster bootstrap that a client uses, shared by all its connections.
+/// The bootstrap ID that a client is pinned to, shared by all its connections. The ID distinguishes clusters that share
+/// a UUID after a split brain.
 #[derive(Clone, Default)]
 pub(crate) struct ClusterPin(Arc<Mutex<Option<HeaderValue>>>);
 
 impl ClusterPin {
-    /// Adds the pinned ID to a request, so that a node of another bootstrap rejects it.
+    /// Adds the pinned bootstrap ID to a request, so that a node rejects the request if its cluster was bootstrapped
+    /// separately (split brain).
     pub(super) fn attach(&self, request: &mut HeaderMap) {
         if let Some(bootstrap_id) = &*self.0.lock() {
             request.insert(BOOTSTRAP_KEY, bootstrap_id.clone());
         }
     }
 
-    /// Pins the bootstrap ID of a response, or rejects it if it conflicts with the pinned ID. A conflict is possible if
-    /// the request was sent before any ID was pinned.
+    /// Pins the bootstrap ID in a response's headers. Fails if that ID shows a split brain, which is possible when the
+    /// request was sent before any ID was pinned.
     pub(super) fn check_and_pin(&self, response: &HeaderMap) -> Result<(), Status> {
         let Some(received_id) = response.get(BOOTSTRAP_KEY) else { return Ok(()) };
         let mut pinned_id = self.0.lock();
@@ -46,17 +48,17 @@ mod tests {
     #[test]
     fn rejects_second_bootstrap_but_accepts_other_cluster() {
         let pin = ClusterPin::default();
-        let respond = |value: &'static str| {
+        let simulate_response = |value: &'static str| {
             let (mut response, mut request) = (HeaderMap::new(), HeaderMap::new());
             response.insert(BOOTSTRAP_KEY, HeaderValue::from_static(value));
             let is_accepted = pin.check_and_pin(&response).is_ok();
             pin.attach(&mut request);
             (is_accepted, request[BOOTSTRAP_KEY].to_str().unwrap().to_owned())
         };
-        assert_eq!(respond("a/1"), (true, "a/1".to_owned()));
-        assert_eq!(respond("a/2"), (false, "a/1".to_owned()));
-        assert_eq!(respond("a/1"), (true, "a/1".to_owned()));
-        assert_eq!(respond("b/2"), (true, "b/2".to_owned()));
+        assert_eq!(simulate_response("a/1"), (true, "a/1".to_owned()));
+        assert_eq!(simulate_response("a/2"), (false, "a/1".to_owned()));
+        assert_eq!(simulate_response("a/1"), (true, "a/1".to_owned()));
+        assert_eq!(simulate_response("b/2"), (true, "b/2".to_owned()));
         assert!(pin.check_and_pin(&HeaderMap::new()).is_ok(), "older nodes name no founding");
     }
 }

@@ -53,7 +53,7 @@ impl Credentials {
         self.auth_header.clone()
     }
 
-    /// Reloads the key and returns whether it differs from the rejected one.
+    /// Reloads the API key file, and returns whether the key now differs from the one that the server rejected.
     pub fn differs_from(&mut self, rejected_header: Option<&HeaderValue>) -> bool {
         self.reload();
         self.auth_header.is_some() && self.auth_header.as_ref() != rejected_header
@@ -75,9 +75,9 @@ impl Credentials {
 }
 
 fn bearer_header(key: &ApiKey) -> Option<HeaderValue> {
-    let mut value = HeaderValue::try_from(format!("Bearer {}", key.reveal())).ok()?;
-    value.set_sensitive(true);
-    Some(value)
+    let mut header_value = HeaderValue::try_from(format!("Bearer {}", key.reveal())).ok()?;
+    header_value.set_sensitive(true);
+    Some(header_value)
 }
 
 #[cfg(all(test, unix))]

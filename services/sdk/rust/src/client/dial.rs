@@ -56,7 +56,8 @@ impl LazyTls {
 pub(super) struct ConnectErrorSlot(Arc<Mutex<Option<ConnectError>>>);
 
 impl ConnectErrorSlot {
-    /// Records a cause, which remains until a connection succeeds or the TCP connect fails.
+    /// Records why connecting failed. The error is cleared when a connection succeeds, or when a later TCP connect
+    /// fails.
     pub fn record(&self, message: impl Into<String>) {
         *self.0.lock() = Some(ConnectError { advice: message.into(), is_client_cert: false });
     }
@@ -72,7 +73,7 @@ impl ConnectErrorSlot {
         *self.0.lock() = None;
     }
 
-    /// Returns the recorded cause.
+    /// Returns the recorded connection error, if any.
     pub fn get(&self) -> Option<ConnectError> {
         self.0.lock().clone()
     }
@@ -131,7 +132,7 @@ impl Service<Uri> for Connector {
         let is_tls = uri.scheme_str() == Some("https");
         let (tls, connect_error) = (self.tls.clone(), self.connect_error.clone());
         let tcp = self.tcp.call(uri);
-        let connect = async move {
+        let connect_future = async move {
             let tcp = tcp.await.inspect_err(|_| connect_error.clear())?.into_inner();
             let stream = if is_tls {
                 let handshake = async { tls.client()?.connect(tcp, &ServerIdentity::Host(host)).await };
@@ -142,7 +143,7 @@ impl Service<Uri> for Connector {
             connect_error.clear();
             Ok(TokioIo::new(InspectedStream { stream, connect_error, has_read: false }))
         };
-        connect.boxed()
+        connect_future.boxed()
     }
 }
 

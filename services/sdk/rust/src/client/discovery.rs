@@ -64,11 +64,12 @@ type TopologyResult = Result<(v1::GetTopologyResponse, Option<v1::ListShardsResp
 impl Client {
     /// Starts the initial discovery in the background. Returns true if this call started it.
     pub(crate) fn start_discovery(&self) -> bool {
-        let is_first = self.inner.options.discover && self.inner.discovery.lock().refresh_count == 0;
-        if is_first {
+        let is_first_discovery =
+            self.inner.options.discover && self.inner.discovery.lock().refresh_count == 0;
+        if is_first_discovery {
             self.refresh_topology();
         }
-        is_first
+        is_first_discovery
     }
 
     /// Refreshes the topology in the background, unless a refresh is running.
@@ -114,7 +115,7 @@ impl Client {
         if !self.inner.options.discover {
             return;
         }
-        // Continue after a timeout too, because a batch sent to the wrong node only costs an extra hop.
+        // Wait only briefly for the first discovery, because a batch sent to the wrong node only costs an extra hop.
         if *updates.borrow_and_update() == 0 {
             let _ = tokio::time::timeout(HEDGE_DELAY, updates.changed()).await;
         }
@@ -124,8 +125,8 @@ impl Client {
         let _ = tokio::time::timeout(HEDGE_DELAY, probes_done).await;
     }
 
-    /// Checks in the background that a discovered address leads to its node, which may not be so behind a port mapping
-    /// or load balancer. Publishing does not wait for the check.
+    /// Checks in the background that a discovered address reaches the expected node. Behind a port mapping or load
+    /// balancer, the address may reach another one. Publishing does not wait for the check.
     pub(super) fn probe_address(&self, node: NodeIndex) {
         let (client, guard) = (self.clone(), ProbeGuard(Arc::clone(&self.inner), node));
         tokio::spawn(async move {
@@ -150,7 +151,7 @@ impl Client {
     }
 
     async fn query_nodes(&self, refresh_index: usize) {
-        let mut candidates = self.inner.state.lock().nodes.candidates(Instant::now());
+        let mut candidates = self.inner.state.lock().nodes.nodes_by_preference(Instant::now());
         let usable_count = {
             let state = self.inner.state.lock();
             candidates.iter().take_while(|node| state.nodes.is_usable(**node, Instant::now())).count()

@@ -67,7 +67,7 @@ const MAX_HTTP2_WINDOW_BYTES: u32 = (1 << 31) - 1;
 pub(crate) const MAX_MESSAGE_BYTES: usize = BATCH_BYTES + 1024 * 1024;
 /// The minimum time allowed for a call's last attempt.
 const LAST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
-/// The client reports "no response" after this long without one.
+/// How long the client waits for any node to respond before it reports "no response".
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(500);
 const HTTP_SCHEME: &str = "http://";
 const HTTPS_SCHEME: &str = "https://";
@@ -91,7 +91,8 @@ struct Inner {
     /// The credentials sent with each call.
     credentials: Mutex<Credentials>,
     cluster_pin: ClusterPin,
-    /// Whether to use the principal's own tenant, which is cached in `own_tenant`.
+    /// Whether to use the tenant in which the principal has grants, instead of the configured one. `own_tenant` caches
+    /// that tenant.
     use_own_tenant: AtomicBool,
     own_tenant: OnceCell<TenantName>,
 }
@@ -466,7 +467,7 @@ impl Client {
         let current_node = state.nodes.current_node(now);
         let mut retry_at: Option<Instant> = None;
         let mut nodes_to_probe = Vec::new();
-        let target = |partition| {
+        let select_target_node = |partition| {
             let leader = state.routes.leader(stream, Partition(partition));
             let Some(leader) = leader.and_then(|id| state.nodes.index_of(id)) else { return current_node };
             if state.nodes.is_usable(leader, now) {
@@ -480,7 +481,7 @@ impl Client {
             retry_at = retry_at.into_iter().chain(avoided_until).min();
             current_node
         };
-        let nodes = (0..partitions).map(target).collect();
+        let nodes = (0..partitions).map(select_target_node).collect();
         drop(state);
         nodes_to_probe.into_iter().for_each(|node| self.probe_address(node));
         PartitionTargets { nodes, retry_at }
@@ -565,8 +566,8 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let start = Instant::now();
-        let deadline = start + self.inner.options.retry_for;
+        let started_at = Instant::now();
+        let deadline = started_at + self.inner.options.retry_for;
         let mut backoff = self.backoff();
         let mut retried = false;
         let mut errors = NodeErrors::default();
@@ -599,17 +600,17 @@ impl Client {
                 // The deadline may have cut this attempt short, so prefer an earlier attempt's error.
                 Err(_) => Fault::transport(errors.best_message().unwrap_or("request timed out")),
             };
-            let Fault::Retry { retry_after, ref text, .. } = fault else {
-                return Err(fault.into_error(self.endpoints(), start.elapsed()));
+            let Fault::Retry { retry_after, ref description, .. } = fault else {
+                return Err(fault.into_error(self.endpoints(), started_at.elapsed()));
             };
             if let Some(error) = self.fatal_connect_error() {
                 return Err(error);
             }
             retried = true;
-            tracing::debug!(endpoints = self.endpoints(), fault = text, "call failed, retrying");
+            tracing::debug!(endpoints = self.endpoints(), fault = description, "call failed, retrying");
             if Instant::now() >= deadline {
                 let final_fault = errors.best_message().map_or(fault, Fault::transport);
-                return Err(final_fault.into_error(self.endpoints(), start.elapsed()));
+                return Err(final_fault.into_error(self.endpoints(), started_at.elapsed()));
             }
             self.on_call_failed(node, Some(&fault));
             let delay = if self.is_blocked(node) { Duration::ZERO } else { backoff.next_delay() };
@@ -622,7 +623,7 @@ impl Client {
     pub(crate) async fn init_producer_once(&self) -> Result<v1::InitProducerResponse, (NodeIndex, Fault)> {
         let node = self.current_node();
         let channel = self.shared_channel(node);
-        // If the principal's own tenant is used, resolving the stream name has already cached it.
+        // `own_tenant` is already set if the client uses it, because the stream name was resolved earlier.
         let tenant = self.inner.own_tenant.get().unwrap_or(&self.inner.options.tenant);
         let request = v1::InitProducerRequest { tenant: tenant.to_string() };
         let mut events = events(channel);
@@ -673,9 +674,13 @@ impl State {
         let is_plaintext = |node: &NodeIndex| self.nodes.endpoint(*node).starts_with(HTTP_SCHEME);
         self.discovered_url_scheme = if seeds.iter().all(is_plaintext) { HTTP_SCHEME } else { HTTPS_SCHEME };
         for node in seeds {
-            let text = self.nodes.endpoint(node);
-            let text = if text.contains("://") { text.to_owned() } else { with_scheme(HTTPS_SCHEME, text) };
-            if let Ok(connection) = NodeConnection::new(&text, options) {
+            let endpoint_url = self.nodes.endpoint(node);
+            let endpoint_url = if endpoint_url.contains("://") {
+                endpoint_url.to_owned()
+            } else {
+                with_scheme(HTTPS_SCHEME, endpoint_url)
+            };
+            if let Ok(connection) = NodeConnection::new(&endpoint_url, options) {
                 self.connections[node.0] = connection;
             }
         }

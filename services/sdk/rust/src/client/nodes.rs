@@ -112,13 +112,14 @@ impl NodeTable {
         self.entries[node.0].avoid_until
     }
 
-    /// Marks a probe as running and returns true if one is due. The caller must then run it and report the result.
+    /// If the node's address is due to be probed, marks the probe as running and returns true. The caller must then run
+    /// the probe and report the result.
     pub(crate) fn begin_probe(&mut self, node: NodeIndex, now: Instant) -> bool {
         let node = &mut self.entries[node.0];
-        let is_due =
+        let is_probe_due =
             !node.is_verified && !node.is_probing && node.avoid_until.is_none_or(|until| now >= until);
-        node.is_probing |= is_due;
-        is_due
+        node.is_probing |= is_probe_due;
+        is_probe_due
     }
 
     /// Whether this node's address is being probed.
@@ -139,10 +140,10 @@ impl NodeTable {
     }
 
     /// Returns all nodes that are not removed, with the current one first and unusable ones last.
-    pub(crate) fn candidates(&mut self, now: Instant) -> Vec<NodeIndex> {
-        let current = self.current_node(now).0;
+    pub(crate) fn nodes_by_preference(&mut self, now: Instant) -> Vec<NodeIndex> {
+        let current_index = self.current_node(now).0;
         let mut ordered_nodes: Vec<NodeIndex> = (0..self.entries.len())
-            .map(|step| NodeIndex((current + step) % self.entries.len()))
+            .map(|step| NodeIndex((current_index + step) % self.entries.len()))
             .filter(|node| !self.entries[node.0].is_removed)
             .collect();
         ordered_nodes.sort_by_key(|node| !self.is_usable(*node, now));
@@ -210,47 +211,51 @@ impl NodeTable {
         if self.entries[responder.0].is_seed {
             self.cluster_uuid.clone_from(&topology.cluster_uuid);
         }
-        let rows = || topology.nodes.iter().filter(|row| row.region == topology.region);
+        let region_nodes =
+            || topology.nodes.iter().filter(|reported_node| reported_node.region == topology.region);
         let mut changed_nodes = Vec::new();
-        for row in rows() {
-            let id = NodeId(row.id);
-            let has_endpoint = |node: &NodeEntry| is_same_endpoint(&node.endpoint, &row.endpoint);
-            let index = self
+        for reported_node in region_nodes() {
+            let id = NodeId(reported_node.id);
+            let has_endpoint = |node: &NodeEntry| is_same_endpoint(&node.endpoint, &reported_node.endpoint);
+            let node_index = self
                 .index_of(id)
                 .or_else(|| self.entries.iter().position(|n| n.is_seed && has_endpoint(n)).map(NodeIndex));
-            let index = index.unwrap_or_else(|| {
-                self.entries.push(NodeEntry::new(row.endpoint.clone(), Some(id)));
+            let node_index = node_index.unwrap_or_else(|| {
+                self.entries.push(NodeEntry::new(reported_node.endpoint.clone(), Some(id)));
                 changed_nodes.push(NodeIndex(self.entries.len() - 1));
                 NodeIndex(self.entries.len() - 1)
             });
-            let node = &mut self.entries[index.0];
-            (node.id, node.is_dead) = (Some(id), row.live == Some(false));
-            if !node.is_seed && !is_same_endpoint(&node.endpoint, &row.endpoint) {
-                node.endpoint.clone_from(&row.endpoint);
+            let node = &mut self.entries[node_index.0];
+            (node.id, node.is_dead) = (Some(id), reported_node.live == Some(false));
+            if !node.is_seed && !is_same_endpoint(&node.endpoint, &reported_node.endpoint) {
+                node.endpoint.clone_from(&reported_node.endpoint);
                 (node.is_verified, node.avoid_until, node.consecutive_failures) = (false, None, 0);
-                changed_nodes.push(index);
+                changed_nodes.push(node_index);
             }
         }
         // Retain the nodes of every seed's region, so that a queue worker can return to its own region.
         let is_seed = |id: u32| self.entries.iter().any(|node| node.is_seed && node.id == Some(NodeId(id)));
-        let seed_regions = topology.nodes.iter().filter(|row| is_seed(row.id)).map(|row| &row.region);
+        let seed_regions = topology
+            .nodes
+            .iter()
+            .filter(|reported_node| is_seed(reported_node.id))
+            .map(|reported_node| &reported_node.region);
         let regions: Vec<&String> = seed_regions.chain([&topology.region]).collect();
         for node in self.entries.iter_mut().filter(|node| !node.is_seed) {
-            node.is_removed = !topology
-                .nodes
-                .iter()
-                .any(|row| node.id == Some(NodeId(row.id)) && regions.contains(&&row.region));
+            node.is_removed = !topology.nodes.iter().any(|reported_node| {
+                node.id == Some(NodeId(reported_node.id)) && regions.contains(&&reported_node.region)
+            });
         }
         changed_nodes
     }
 }
 
 fn is_same_endpoint(a: &str, b: &str) -> bool {
-    let normalise = |text: &str| {
-        let text = text.split_once("://").map_or(text, |(_, authority)| authority);
-        text.trim_end_matches('/').to_ascii_lowercase()
+    let normalise_endpoint = |endpoint: &str| {
+        let endpoint = endpoint.split_once("://").map_or(endpoint, |(_, authority)| authority);
+        endpoint.trim_end_matches('/').to_ascii_lowercase()
     };
-    normalise(a) == normalise(b)
+    normalise_endpoint(a) == normalise_endpoint(b)
 }
 
 #[cfg(test)]
@@ -260,13 +265,13 @@ mod tests {
     use super::*;
 
     fn topology(node: u32, nodes: &[(u32, &str, &str)]) -> GetTopologyResponse {
-        let row = |&(id, region, endpoint): &(u32, &str, &str)| v1::Node {
+        let to_wire_node = |&(id, region, endpoint): &(u32, &str, &str)| v1::Node {
             id,
             region: region.into(),
             endpoint: endpoint.into(),
             ..v1::Node::default()
         };
-        let nodes = nodes.iter().map(row).collect();
+        let nodes = nodes.iter().map(to_wire_node).collect();
         GetTopologyResponse { node, region: "us".into(), nodes, ..GetTopologyResponse::default() }
     }
 
@@ -385,7 +390,7 @@ mod tests {
         nodes.mark_failed(NodeIndex(0), now);
         nodes.rotate_from(NodeIndex(0), now);
         assert_eq!(nodes.current_node(now), NodeIndex(0));
-        assert_eq!(nodes.candidates(now), [NodeIndex(0)]);
+        assert_eq!(nodes.nodes_by_preference(now), [NodeIndex(0)]);
     }
 
     #[test]

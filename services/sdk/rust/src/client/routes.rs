@@ -49,11 +49,11 @@ impl Routes {
 }
 
 fn parse_region_origin(topology: &GetTopologyResponse) -> Option<(Origin, u16)> {
-    let row = topology.regions.iter().find(|row| row.name == topology.region)?;
-    let region = RegionId(u16::try_from(row.id).ok()?);
-    let incarnation = Incarnation(u16::try_from(row.incarnation).ok()?);
-    let shards = u16::try_from(row.shards).ok().filter(|shards| *shards > 0)?;
-    Some((Origin { region, incarnation }, shards))
+    let local_region = topology.regions.iter().find(|local_region| local_region.name == topology.region)?;
+    let region = RegionId(u16::try_from(local_region.id).ok()?);
+    let incarnation = Incarnation(u16::try_from(local_region.incarnation).ok()?);
+    let shard_count = u16::try_from(local_region.shards).ok().filter(|shard_count| *shard_count > 0)?;
+    Some((Origin { region, incarnation }, shard_count))
 }
 
 #[cfg(test)]

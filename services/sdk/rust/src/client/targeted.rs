@@ -63,26 +63,26 @@ pub(super) enum Forwarding {
 /// The nodes that may serve a call, and the direct channels to them.
 pub(crate) struct TargetNodes {
     nodes: Vec<NodeId>,
-    /// Selects the node to call from `nodes`. It advances only after a retryable failure.
+    /// The round-robin position in `nodes` of the node to call. It advances only after a retryable failure.
     node_cursor: AtomicUsize,
     /// Channels to the nodes that had to be dialled directly.
     direct_channels: Mutex<HashMap<NodeId, Channel>>,
 }
 
-/// Advances the cursor when dropped unless `keep_node` is set, so that a cancelled call also moves on to the next node.
+/// Rotates to the next target node when dropped, unless `keep_node` is set. A cancelled call therefore rotates too.
 struct RotationGuard<'a> {
     cursor: &'a AtomicUsize,
-    position: usize,
+    start_position: usize,
     keep_node: bool,
 }
 
 impl Drop for RotationGuard<'_> {
     fn drop(&mut self) {
         if !self.keep_node {
-            // Among concurrent calls, only the first advances the cursor.
-            let next_position = self.position.wrapping_add(1);
+            // If several concurrent calls to a node fail, only the first rotates to the next node.
+            let next_position = self.start_position.wrapping_add(1);
             let _ = self.cursor.compare_exchange(
-                self.position,
+                self.start_position,
                 next_position,
                 Ordering::Relaxed,
                 Ordering::Relaxed,
@@ -107,9 +107,9 @@ impl TargetNodes {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let position = self.node_cursor.load(Ordering::Relaxed);
-        let mut guard = RotationGuard { cursor: &self.node_cursor, position, keep_node: false };
-        let node = self.nodes[position % self.nodes.len()];
+        let start_position = self.node_cursor.load(Ordering::Relaxed);
+        let mut guard = RotationGuard { cursor: &self.node_cursor, start_position, keep_node: false };
+        let node = self.nodes[start_position % self.nodes.len()];
         let response = self.call_node(client, (connected_node, channel), node, call).await;
         guard.keep_node = response.as_ref().err().is_none_or(|status| !is_retryable(status));
         response
@@ -160,8 +160,8 @@ impl TargetNodes {
         let to_error = |status: Status| unreachable_error(fault::describe_status(&status));
         let topology =
             cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
-        let row = topology.into_inner().nodes.into_iter().find(|row| row.id == node.0);
-        let address = row.map(|row| row.endpoint).ok_or_else(|| {
+        let node_info = topology.into_inner().nodes.into_iter().find(|node_info| node_info.id == node.0);
+        let address = node_info.map(|node_info| node_info.endpoint).ok_or_else(|| {
             ApiError::new(Reason::NodeNotFound, format!("node {node} does not exist in this cluster"))
         })?;
         let direct_channel = client

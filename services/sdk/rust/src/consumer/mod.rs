@@ -181,9 +181,9 @@ pub struct Consumer {
     backoff: Backoff,
     /// The earliest time for the next connection attempt.
     retry_at: Option<Instant>,
-    /// Since when no response has arrived.
+    /// When the consumer began to wait for a server response that has not arrived yet.
     failing_since: Option<Instant>,
-    /// The first and the latest time that a node reported the next data as damaged.
+    /// When a node first and last reported that the next batch to read is corrupt.
     damage_report_times: Option<(Instant, Instant)>,
     stall_reporter: StallReporter,
 }
@@ -208,8 +208,8 @@ struct OpenBatch {
     first_new_offset: Offset,
     records: Records,
     base_offset: Offset,
-    /// The batch as received. Its length is the credit it used.
-    encoded: Bytes,
+    /// The encoded batch as received. Its length counts against the flow control credit.
+    encoded_batch: Bytes,
 }
 
 /// The part of a response that is relevant to the caller.
@@ -349,16 +349,16 @@ impl Consumer {
     pub async fn next_batch(&mut self) -> Result<StoredItem, ConsumeError> {
         loop {
             if let Some(batch) = self.current_batch.take() {
-                let OpenBatch { lane, hlc, records, base_offset, encoded, .. } = batch;
+                let OpenBatch { lane, hlc, records, base_offset, encoded_batch, .. } = batch;
                 let events = records.info().events;
                 self.position.advance(lane, base_offset.plus(u64::from(events)));
-                self.refund_credit(encoded.len() as u64);
+                self.refund_credit(encoded_batch.len() as u64);
                 return Ok(StoredItem::Batch(StoredBatch {
                     lane,
                     base: base_offset,
                     events,
                     hlc,
-                    bytes: encoded,
+                    bytes: encoded_batch,
                 }));
             }
             match self.next_message().await? {
@@ -393,14 +393,16 @@ impl Consumer {
                 subscription.next().await
             } else {
                 // A node may accept the connection and never respond, so the first response has a deadline.
-                let since = *self.failing_since.get_or_insert_with(Instant::now);
+                let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
                 let attempt_timeout = self.client.options().attempt_timeout;
-                let deadline = (subscription.opened_at + attempt_timeout).min(since + self.options.timeout);
+                let deadline =
+                    (subscription.opened_at + attempt_timeout).min(failing_since + self.options.timeout);
                 let first_response = tokio::time::timeout_at(deadline, subscription.responses.next()).await;
                 first_response.unwrap_or_else(|_| {
                     // The overall timeout may have cut this attempt short, so prefer an earlier attempt's error.
-                    let text = self.client.trouble().unwrap_or_else(|| "request timed out".to_owned());
-                    Some(Err(Status::deadline_exceeded(text)))
+                    let error_message =
+                        self.client.trouble().unwrap_or_else(|| "request timed out".to_owned());
+                    Some(Err(Status::deadline_exceeded(error_message)))
                 })
             };
             let fault = match response {
@@ -445,7 +447,7 @@ impl Consumer {
                 headers: event.headers,
             });
         }
-        let bytes = batch.encoded.len() as u64;
+        let bytes = batch.encoded_batch.len() as u64;
         self.current_batch = None;
         self.refund_credit(bytes);
         None
@@ -456,9 +458,10 @@ impl Consumer {
         let Some(subscription) = &mut self.subscription else { return };
         subscription.consumed_bytes += bytes;
         if subscription.consumed_bytes >= self.options.credit_bytes.div_ceil(4) {
-            let credit =
+            let credit_message =
                 v1::subscribe_request::Request::Credit(v1::Credit { bytes: subscription.consumed_bytes });
-            if subscription.requests.try_send(v1::SubscribeRequest { request: Some(credit) }).is_ok() {
+            if subscription.requests.try_send(v1::SubscribeRequest { request: Some(credit_message) }).is_ok()
+            {
                 subscription.consumed_bytes = 0;
             }
         }
@@ -474,17 +477,20 @@ impl Consumer {
                 if let Some(deleted_stream) =
                     self.deleted_stream.filter(|deleted_stream| *deleted_stream != stream)
                 {
-                    // A node of 0.1.0 does not support deleted streams, and serves the current stream of that name.
-                    let text = format!(
+                    // A node of release 0.1.0 cannot read deleted streams, and serves the live stream with the same
+                    // name instead.
+                    let error_message = format!(
                         "the consumer requested a deleted stream (id {deleted_stream}), but the node \
                          returned a different stream (id {stream})"
                     );
-                    return Err(ConsumeError::Protocol(text));
+                    return Err(ConsumeError::Protocol(error_message));
                 }
                 if self.latest_by_key && !started.latest_by_key {
-                    let text = "this node runs an older version that cannot deliver only the latest event of each \
+                    let error_message = "this node runs an older version that cannot deliver only the latest event of each \
                      key; upgrade the node, or read all events";
-                    return Err(SdkError::from(ApiError::new(Reason::VersionUnsupported, text)).into());
+                    return Err(
+                        SdkError::from(ApiError::new(Reason::VersionUnsupported, error_message)).into()
+                    );
                 }
                 self.position.on_started(stream, cursor)?;
                 Ok(None)
@@ -546,7 +552,7 @@ impl Consumer {
                     first_new_offset,
                     records,
                     base_offset,
-                    encoded: batch.batch,
+                    encoded_batch: batch.batch,
                 });
             }
         }
@@ -557,23 +563,23 @@ impl Consumer {
     fn on_failure(&mut self, fault: Fault) -> Result<(), ConsumeError> {
         let node = self.subscription.take().map(|subscription| subscription.node);
         let now = Instant::now();
-        let waited = now.saturating_duration_since(*self.failing_since.get_or_insert(now));
+        let time_failing = now.saturating_duration_since(*self.failing_since.get_or_insert(now));
         let fault = self.retry_if_damaged(fault, now);
-        let fault = self.retry_if_recently_deleted(fault, waited);
+        let fault = self.retry_if_recently_deleted(fault, time_failing);
         match fault {
-            Fault::Retry { retry_after, ref text, .. } if waited < self.options.timeout => {
+            Fault::Retry { retry_after, ref description, .. } if time_failing < self.options.timeout => {
                 if let Some(fatal) = self.client.fatal_connect_error() {
                     return Err(fatal.into());
                 }
                 tracing::debug!(
                     endpoints = self.client.endpoints(),
-                    fault = text,
+                    fault = description,
                     "subscription interrupted"
                 );
                 if let Some(node) = node {
                     self.client.on_call_failed(node, Some(&fault));
                 }
-                let remaining_time = self.options.timeout - waited;
+                let remaining_time = self.options.timeout - time_failing;
                 let delay = self
                     .backoff
                     .next_delay()
@@ -588,7 +594,7 @@ impl Consumer {
             {
                 Err(self.recreated_error(error))
             }
-            fault => Err(fault.into_error(self.client.endpoints(), waited).into()),
+            fault => Err(fault.into_error(self.client.endpoints(), time_failing).into()),
         }
     }
 }
@@ -596,14 +602,17 @@ impl Consumer {
 impl Consumer {
     /// Converts a rejection into `OtherStream` if the server reports the ID of a new stream with the same name.
     fn recreated_error(&self, error: ApiError) -> ConsumeError {
-        let found = error.metadata.get("stream_id").and_then(|id| id.parse().ok()).map(StreamId);
-        match (self.position.cursor(), found) {
-            (Some(cursor), Some(found)) => ConsumeError::OtherStream { expected: cursor.stream, found },
+        let new_stream_id = error.metadata.get("stream_id").and_then(|id| id.parse().ok()).map(StreamId);
+        match (self.position.cursor(), new_stream_id) {
+            (Some(cursor), Some(new_stream_id)) => {
+                ConsumeError::OtherStream { expected: cursor.stream, found: new_stream_id }
+            }
             _ => SdkError::Refused(error).into(),
         }
     }
 
-    /// Briefly retries a stream that has disappeared, so that the error can report if it is recreated.
+    /// Makes `StreamNotFound` retryable for a short time. If the stream is recreated meanwhile, the consumer can then
+    /// report the recreation instead.
     fn retry_if_recently_deleted(&self, fault: Fault, waited: Duration) -> Fault {
         match fault {
             Fault::Rejected(error)
@@ -612,14 +621,14 @@ impl Consumer {
                     && self.position.cursor().is_some()
                     && waited < STREAM_RECREATE_GRACE.min(self.options.timeout) =>
             {
-                Fault::Retry { retry_after: None, reason: Some(error.reason), text: error.to_string() }
+                Fault::Retry { retry_after: None, reason: Some(error.reason), description: error.to_string() }
             }
             fault => fault,
         }
     }
 
-    /// Makes a damaged-data error retryable until the timeout, because the data may be repaired or intact on another
-    /// node. Damage needs its own timer, because each successful resubscription resets the general one.
+    /// Makes a damaged-data error retryable until the timeout, because the data may be repaired, or be intact on
+    /// another node. The time is tracked separately from `failing_since`, which each successful resubscription resets.
     fn retry_if_damaged(&mut self, fault: Fault, now: Instant) -> Fault {
         let Fault::Rejected(error) = &fault else { return fault };
         if error.reason != Reason::Damaged {
@@ -635,7 +644,7 @@ impl Consumer {
             return fault;
         }
         let retry_after = Some(error.retry_after.unwrap_or(DAMAGED_RETRY_DELAY));
-        Fault::Retry { retry_after, reason: Some(error.reason), text: error.to_string() }
+        Fault::Retry { retry_after, reason: Some(error.reason), description: error.to_string() }
     }
 }
 
@@ -657,7 +666,7 @@ impl Subscription {
         let channel = client.dedicated_channel_with_window(node, credit_bytes);
         let (liveness, authorization) = (LivenessMonitor::new(channel.clone()), channel.authorization());
         let (requests, outgoing) = mpsc::channel(CREDIT_QUEUE_LEN);
-        let start = v1::SubscribeStart {
+        let subscribe_start = v1::SubscribeStart {
             stream: Some(stream.clone()),
             from: Some(start_position(position, not_before)),
             credit_bytes,
@@ -665,14 +674,14 @@ impl Subscription {
             stream_id: position.cursor().map(|cursor| cursor.stream).or(deleted_stream).map_or(0, |id| id.0),
             deleted: deleted_stream.is_some(),
             latest_by_key,
-            // With this limit, batches of any size arrive as stored.
+            // Accept the maximum message size, so that batches of any size arrive exactly as stored.
             max_message_bytes: MAX_MESSAGE_BYTES as u64,
             only_partitions: position.partitions().map(|partition| partition.0).collect(),
             assigned_stream_partitions: position.assigned_stream_partitions,
             ..v1::SubscribeStart::default()
         };
         let start_request =
-            v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
+            v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(subscribe_start)) };
         let outgoing = futures::stream::once(async { start_request }).chain(ReceiverStream::new(outgoing));
         let responses = futures::stream::once(async move {
             events(channel).subscribe(outgoing).await.map(tonic::Response::into_inner)

@@ -20,7 +20,7 @@ pub(crate) struct ReadPosition {
     pub(crate) assigned_stream_partitions: u32,
 }
 
-/// The part of a batch that is new to the consumer.
+/// Whether to skip a received batch, or the offset from which to deliver it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BatchAction {
     /// The batch was already read, or its partition is not selected.
@@ -123,18 +123,18 @@ impl ReadPosition {
         if !self.includes_lane(lane) {
             return Ok(None);
         }
-        let expected = self.next_offset(lane, first)?;
-        if next <= expected {
+        let expected_offset = self.next_offset(lane, first)?;
+        if next <= expected_offset {
             return Ok(None);
         }
-        if first > expected {
-            return Err(ConsumeError::Hole { lane, expected, found: first });
+        if first > expected_offset {
+            return Err(ConsumeError::Hole { lane, expected: expected_offset, found: first });
         }
         self.advance(lane, next);
-        Ok(Some((expected, next)))
+        Ok(Some((expected_offset, next)))
     }
 
-    /// Checks that everything before the mark has been received.
+    /// Checks that every event before `mark`, the cursor in the server's progress report, has been received.
     pub(crate) fn on_mark(&mut self, mark: &Cursor) -> Result<(), ConsumeError> {
         for (lane, mark_offset) in mark.lanes() {
             if !self.includes_lane(lane) {
@@ -154,7 +154,9 @@ impl ReadPosition {
     /// at a time or at the end.
     fn next_offset(&self, lane: Lane, server_start: Offset) -> Result<Offset, ConsumeError> {
         let Some(cursor) = &self.cursor else {
-            return Err(ConsumeError::Protocol("the node did not send the subscription's start position first".into()));
+            return Err(ConsumeError::Protocol(
+                "the node did not send the subscription's start position first".into(),
+            ));
         };
         if cursor.stream != lane.stream {
             return Err(ConsumeError::Protocol(format!(
@@ -188,7 +190,7 @@ mod tests {
         position
     }
 
-    fn read(position: &mut ReadPosition, base_offset: u64, events: u32) -> Vec<u64> {
+    fn deliver_batch(position: &mut ReadPosition, base_offset: u64, events: u32) -> Vec<u64> {
         match position.classify_batch(lane(1), Offset(base_offset), events, Offset(base_offset)).unwrap() {
             BatchAction::Skip => vec![],
             BatchAction::From(first) => (first.0..base_offset + u64::from(events))
@@ -200,10 +202,10 @@ mod tests {
     #[test]
     fn deduplicates_repeated_batch() {
         let mut position = started_position(StartFrom::Start);
-        assert_eq!(read(&mut position, 0, 3), [0, 1, 2]);
-        assert_eq!(read(&mut position, 0, 3), [] as [u64; 0]);
+        assert_eq!(deliver_batch(&mut position, 0, 3), [0, 1, 2]);
+        assert_eq!(deliver_batch(&mut position, 0, 3), [] as [u64; 0]);
         // This batch overlaps the previous one and extends it.
-        assert_eq!(read(&mut position, 2, 3), [3, 4]);
+        assert_eq!(deliver_batch(&mut position, 2, 3), [3, 4]);
     }
 
     #[test]
@@ -214,28 +216,35 @@ mod tests {
         assert_eq!(cursor.next(lane(1).origin, Partition(0)), Offset(2));
         // The server's start position on the new connection is ignored.
         position.on_started(STREAM, Cursor::start(STREAM)).unwrap();
-        assert_eq!(read(&mut position, 0, 4), [2, 3]);
+        assert_eq!(deliver_batch(&mut position, 0, 4), [2, 3]);
     }
 
     #[test]
     fn rejects_missing_offsets() {
         let mut position = started_position(StartFrom::Start);
-        let hole = ConsumeError::Hole { lane: lane(1), expected: Offset(0), found: Offset(2) };
-        assert_eq!(position.classify_batch(lane(1), Offset(2), 1, Offset(2)), Err(hole.clone()));
-        assert_eq!(position.classify_batch(lane(1), Offset(0), 5, Offset(2)), Err(hole.clone()));
+        let missing_offsets_error =
+            ConsumeError::Hole { lane: lane(1), expected: Offset(0), found: Offset(2) };
+        assert_eq!(
+            position.classify_batch(lane(1), Offset(2), 1, Offset(2)),
+            Err(missing_offsets_error.clone())
+        );
+        assert_eq!(
+            position.classify_batch(lane(1), Offset(0), 5, Offset(2)),
+            Err(missing_offsets_error.clone())
+        );
         let mut mark = Cursor::start(STREAM);
         mark.set(lane(1).origin, Partition(0), Offset(2));
-        assert_eq!(position.on_mark(&mark), Err(hole));
+        assert_eq!(position.on_mark(&mark), Err(missing_offsets_error));
     }
 
     #[test]
     fn gap_accounts_for_missing_offsets() {
         let mut position = started_position(StartFrom::Start);
-        assert_eq!(read(&mut position, 0, 2), [0, 1]);
+        assert_eq!(deliver_batch(&mut position, 0, 2), [0, 1]);
         assert_eq!(position.on_gap(lane(1), Offset(1), Offset(5)), Ok(Some((Offset(2), Offset(5)))));
         assert_eq!(position.on_gap(lane(1), Offset(1), Offset(5)), Ok(None));
         assert!(matches!(position.on_gap(lane(1), Offset(7), Offset(8)), Err(ConsumeError::Hole { .. })));
-        assert_eq!(read(&mut position, 4, 2), [5]);
+        assert_eq!(deliver_batch(&mut position, 4, 2), [5]);
     }
 
     #[test]
@@ -274,7 +283,7 @@ mod tests {
         mark.set(unselected_lane.origin, unselected_lane.partition, Offset(12));
         assert_eq!(position.on_mark(&mark), Ok(()));
         assert_eq!(position.cursor(), Some(&Cursor::start(STREAM)), "its place there stays as it was");
-        assert_eq!(read(&mut position, 0, 3), [0, 1, 2]);
+        assert_eq!(deliver_batch(&mut position, 0, 3), [0, 1, 2]);
     }
 
     #[test]

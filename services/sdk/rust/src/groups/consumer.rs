@@ -56,7 +56,7 @@ pub struct GroupConsumer {
     reader_version: Option<u64>,
     /// Partitions to release when the application requests the next item.
     revoking_partitions: Vec<Partition>,
-    /// Since when the stream has been missing.
+    /// When reading first failed because the stream does not exist.
     stream_missing_since: Option<Instant>,
     stall_reporter: StallReporter,
 }
@@ -100,9 +100,9 @@ struct PollGuard(Arc<Session>);
 impl PollGuard {
     fn begin(session: &Arc<Session>, revoked_partitions: &[Partition]) -> Self {
         let needs_wake = session.with_member(|member, now| {
-            let rejoins = member.on_poll(now);
+            let must_rejoin = member.on_poll(now);
             member.finish_revoked(revoked_partitions);
-            rejoins || !revoked_partitions.is_empty()
+            must_rejoin || !revoked_partitions.is_empty()
         });
         if needs_wake {
             session.wake_task();
@@ -341,9 +341,9 @@ impl GroupConsumer {
     /// Drops the reader, so that the next attempt restarts from the member's position.
     fn on_read_error(&mut self, error: ConsumeError) -> Result<(), GroupError> {
         (self.reader, self.reader_version) = (None, None);
-        let since = *self.stream_missing_since.get_or_insert_with(Instant::now);
+        let missing_since = *self.stream_missing_since.get_or_insert_with(Instant::now);
         // Keep retrying a deleted stream, because if it was recreated the group soon reports the new stream.
-        if is_stream_deleted(&error) && since.elapsed() < self.options.session_timeout {
+        if is_stream_deleted(&error) && missing_since.elapsed() < self.options.session_timeout {
             return Ok(());
         }
         self.stream_missing_since = None;

@@ -80,7 +80,7 @@ pub(super) struct Heartbeat {
     pub(super) is_leaving: bool,
 }
 
-/// A member's partitions according to the group.
+/// The partition assignment that the server reports to a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub(super) generation: u64,
@@ -98,8 +98,8 @@ pub(super) struct AssignedPartition {
     pub(super) partition: Partition,
     pub(super) epoch: u64,
     pub(super) is_revoked: bool,
-    pub(super) redelivered_before: Hlc,
-    /// If set, any event that was published in that region may be a redelivery.
+    pub(super) redelivered_before_hlc: Hlc,
+    /// A region whose events may all be redeliveries, if there is one.
     pub(super) redelivered_region: Option<RegionId>,
 }
 
@@ -110,7 +110,8 @@ pub(super) enum Notification {
     /// These partitions are being revoked. The application must confirm with [`Member::finish_revoked`].
     Revoked(Vec<Partition>),
     Lost(Vec<Partition>),
-    /// The member has left the group until the application requests an event again.
+    /// The membership ended with this error. Unless the error is permanent, the member rejoins when the application
+    /// next requests an event.
     Ended(GroupError),
 }
 
@@ -141,7 +142,7 @@ pub(super) struct PendingCommit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Membership {
     Active,
-    /// The member rejoins when the application requests an event.
+    /// The member is out of the group, and rejoins when the application requests an event.
     Inactive,
     /// The member has left permanently.
     Terminated(GroupError),
@@ -159,7 +160,7 @@ enum PartitionState {
 #[derive(Debug)]
 struct OwnedPartition {
     epoch: u64,
-    redelivered_before: Hlc,
+    redelivered_before_hlc: Hlc,
     redelivered_region: Option<RegionId>,
     state: PartitionState,
     offsets: BTreeMap<Origin, LaneOffsets>,
@@ -326,28 +327,29 @@ impl Member {
         self.generation = assignment.generation;
         self.active_region = assignment.active_region;
         let still_assigned: BTreeSet<(Partition, u64)> =
-            assignment.partitions.iter().map(|row| (row.partition, row.epoch)).collect();
+            assignment.partitions.iter().map(|assigned| (assigned.partition, assigned.epoch)).collect();
         self.lose_partitions_where(|partition, owned| !still_assigned.contains(&(partition, owned.epoch)));
         let (mut newly_assigned, mut newly_revoked) = (Vec::new(), Vec::new());
-        for row in assignment.partitions {
-            if let Some(owned) = self.owned_partitions.get_mut(&row.partition) {
-                (owned.redelivered_before, owned.redelivered_region) =
-                    (row.redelivered_before, row.redelivered_region);
-                if row.is_revoked && owned.state == PartitionState::Reading {
+        for assigned in assignment.partitions {
+            if let Some(owned) = self.owned_partitions.get_mut(&assigned.partition) {
+                (owned.redelivered_before_hlc, owned.redelivered_region) =
+                    (assigned.redelivered_before_hlc, assigned.redelivered_region);
+                if assigned.is_revoked && owned.state == PartitionState::Reading {
                     owned.state = PartitionState::Revoked;
-                    newly_revoked.push(row.partition);
+                    newly_revoked.push(assigned.partition);
                 }
-            } else if !row.is_revoked {
-                // Take over only unrevoked partitions: a revoked one that this member does not own was already
-                // released, and the group has not learnt of that yet.
-                self.owned_partitions.insert(row.partition, OwnedPartition::new(&row, &assignment.cursor));
-                newly_assigned.push(row.partition);
+            } else if !assigned.is_revoked {
+                // Take over the partition only if it is not revoked. A revoked partition can still be listed after
+                // this member has released it, until the group learns of the release.
+                self.owned_partitions
+                    .insert(assigned.partition, OwnedPartition::new(&assigned, &assignment.cursor));
+                newly_assigned.push(assigned.partition);
             }
         }
         // A change in the partition count needs a new read plan, because the old subscription gets no more events.
-        let count_changed = self.stream_partition_count != assignment.stream_partition_count;
+        let partition_count_changed = self.stream_partition_count != assignment.stream_partition_count;
         self.stream_partition_count = assignment.stream_partition_count;
-        if count_changed || !newly_assigned.is_empty() || !newly_revoked.is_empty() {
+        if partition_count_changed || !newly_assigned.is_empty() || !newly_revoked.is_empty() {
             self.plan_version += 1;
         }
         if !newly_revoked.is_empty() {
@@ -441,8 +443,8 @@ impl Member {
             is_due = true;
             self.next_commit_at = now + interval;
         }
-        let is_possible = !self.is_committing && now >= self.commit_retry_at;
-        is_due && is_possible && self.owned_partitions.values().any(|owned| !owned.is_committed())
+        let can_commit = !self.is_committing && now >= self.commit_retry_at;
+        is_due && can_commit && self.owned_partitions.values().any(|owned| !owned.is_committed())
     }
 
     fn on_commit_ended(&mut self, outcome: CommitOutcome, now: Instant) {
@@ -451,10 +453,11 @@ impl Member {
             self.commit_retry_at = now + RETRY_DELAY;
         }
         if outcome == CommitOutcome::Rejected {
-            // Release the partitions anyway. Their new owners reprocess the uncommitted events.
-            let finished =
+            // The commit was rejected, but release the revoked partitions anyway. Their new owners reprocess the
+            // uncommitted events.
+            let finished_partitions =
                 self.owned_partitions.values_mut().filter(|owned| owned.state == PartitionState::Finished);
-            finished.flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
+            finished_partitions.flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
                 offsets.committed = offsets.processed;
             });
         }
@@ -471,7 +474,7 @@ impl OwnedPartition {
         };
         Self {
             epoch: row.epoch,
-            redelivered_before: row.redelivered_before,
+            redelivered_before_hlc: row.redelivered_before_hlc,
             redelivered_region: row.redelivered_region,
             state: PartitionState::Reading,
             offsets: lanes.map(|(lane, next_offset)| (lane.origin, offsets(next_offset))).collect(),
@@ -504,8 +507,10 @@ impl Member {
 
     fn mark_last_processed(&mut self) {
         let Some(lane) = self.last_delivered_lane.take() else { return };
-        let owned = self.owned_partitions.get_mut(&lane.partition);
-        if let Some(offsets) = owned.and_then(|owned| owned.offsets.get_mut(&lane.origin)) {
+        let owned_partition = self.owned_partitions.get_mut(&lane.partition);
+        if let Some(offsets) =
+            owned_partition.and_then(|owned_partition| owned_partition.offsets.get_mut(&lane.origin))
+        {
             offsets.processed = offsets.delivered;
         }
     }
@@ -559,7 +564,7 @@ impl Member {
         owned.offsets.entry(lane.origin).or_default().delivered = next_offset;
         self.last_delivered_lane = Some(lane);
         let may_be_repeated =
-            hlc < owned.redelivered_before || owned.redelivered_region == Some(lane.origin.region);
+            hlc < owned.redelivered_before_hlc || owned.redelivered_region == Some(lane.origin.region);
         Some(DeliveryInfo { epoch: owned.epoch, may_be_repeated })
     }
 
@@ -607,8 +612,9 @@ impl Member {
 
     /// Returns the owned partitions that are not revoked.
     pub(super) fn partitions(&self) -> Vec<Partition> {
-        let active = self.owned_partitions.iter().filter(|(_, owned)| owned.state == PartitionState::Reading);
-        active.map(|(partition, _)| *partition).collect()
+        let active_partitions =
+            self.owned_partitions.iter().filter(|(_, owned)| owned.state == PartitionState::Reading);
+        active_partitions.map(|(partition, _)| *partition).collect()
     }
 
     /// Returns the group's active region if it is not the member's region.

@@ -25,7 +25,7 @@ fn assigned(partition: u32, epoch: u64) -> AssignedPartition {
         partition: Partition(partition),
         epoch,
         is_revoked: false,
-        redelivered_before: Hlc(5),
+        redelivered_before_hlc: Hlc(5),
         redelivered_region: None,
     }
 }
@@ -61,11 +61,11 @@ impl Fixture {
             (0, Duration::ZERO),
             "the first is answered at once"
         );
-        let rows: Vec<AssignedPartition> =
+        let assignment: Vec<AssignedPartition> =
             partitions.iter().map(|partition| assigned(*partition, 1)).collect();
-        fixture.respond(heartbeat.id, 1, &rows);
-        let expected = partitions.iter().copied().map(Partition).collect();
-        assert_eq!(fixture.notifications(), [Notification::Assigned(expected)]);
+        fixture.respond(heartbeat.id, 1, &assignment);
+        let expected_partitions = partitions.iter().copied().map(Partition).collect();
+        assert_eq!(fixture.notifications(), [Notification::Assigned(expected_partitions)]);
         fixture.member.on_poll(fixture.now);
         fixture
     }
@@ -135,19 +135,19 @@ impl Fixture {
 
     fn read_positions(&self) -> Vec<(u32, u64)> {
         let Some(plan) = self.member.read_plan() else { return vec![] };
-        let position =
+        let start_offset_of =
             |partition: &Partition| (partition.0, plan.start_cursor.next(lane(0).origin, *partition).0);
-        plan.partitions.iter().map(position).collect()
+        plan.partitions.iter().map(start_offset_of).collect()
     }
 
     fn pending_commit(&self) -> Vec<(u32, u64)> {
-        let Some(pending) = self.member.pending_commit() else { return vec![] };
-        pending.cursor.lanes().map(|(lane, next_offset)| (lane.partition.0, next_offset.0)).collect()
+        let Some(pending_commit) = self.member.pending_commit() else { return vec![] };
+        pending_commit.cursor.lanes().map(|(lane, next_offset)| (lane.partition.0, next_offset.0)).collect()
     }
 
     fn commit(&mut self, lost: &[Partition]) {
-        let pending = self.member.pending_commit().unwrap();
-        self.member.on_committed(&pending, lost);
+        let pending_commit = self.member.pending_commit().unwrap();
+        self.member.on_committed(&pending_commit, lost);
     }
 }
 

@@ -59,8 +59,8 @@ impl RegionPin {
         match (group_scope(channel.clone(), member, "").await?, pinned_region) {
             (Some(v1::GroupScope::Global), _) | (Some(_), None) => Ok(()),
             (_, Some(pinned_region)) => Err(wrong_region_error(&member.group, &pinned_region)),
-            // The member is starting while its first endpoint is down. Check the other regions first, so that it does
-            // not create a duplicate group here.
+            // The member is starting while its first endpoint is down. Look for its group in the other regions first,
+            // to avoid creating a duplicate group here.
             (None, None) => {
                 for other_region in &topology.regions {
                     let scope = group_scope(channel.clone(), member, &other_region.name).await?;
@@ -80,8 +80,8 @@ impl RegionPin {
         node: NodeIndex,
         channel: Channel,
     ) -> Result<Arc<v1::GetTopologyResponse>, Status> {
-        let cached = self.topologies.lock().get(&node).cloned();
-        if let Some(topology) = cached {
+        let cached_topology = self.topologies.lock().get(&node).cloned();
+        if let Some(topology) = cached_topology {
             return Ok(topology);
         }
         let topology =
@@ -91,8 +91,8 @@ impl RegionPin {
     }
 }
 
-/// Returns the group's scope in a region, or `None` if the region has no such group. An empty region is the node's own. The
-/// node answers from its mirrors, so the region may be down.
+/// Returns the group's scope in `region`, or `None` if that region has no such group. An empty `region` means the
+/// node's own. The node answers from its mirrors, so this works even while `region` is down.
 async fn group_scope(
     channel: Channel,
     member: &v1::HeartbeatRequest,

@@ -144,7 +144,8 @@ impl Session {
                     }
                     return Err(error.into());
                 }
-                // Ignore the effects: the only possible one is a notification, which the application polls for itself.
+                // Ignore the effects of this step. It can only produce a notification, and the application polls for
+                // those itself.
                 session.with_member(|member, now| {
                     member.mark_busy(now);
                     member.step(input, now);
@@ -209,7 +210,8 @@ impl Session {
 
     /// Sends a heartbeat, retrying until a node responds.
     async fn heartbeat(self: Arc<Self>, heartbeat: Heartbeat) -> Input {
-        // A joining member has no session to lose, so it can use the longer timeout.
+        // A joining member has no session that could expire, so its first heartbeat can use the client's full attempt
+        // timeout.
         let response_timeout = match heartbeat.long_poll_timeout {
             Duration::ZERO => self.client.options().attempt_timeout,
             _ => Duration::from_millis(self.request_template.session_timeout_ms) / 6,
@@ -218,18 +220,18 @@ impl Session {
         let max_wait = heartbeat.long_poll_timeout.min(self.client.options().retry_for / 2);
         let sent_at = Mutex::new(None);
         let session = &*self;
-        let attempt = |(node, channel): (NodeIndex, Channel)| {
+        let attempt_heartbeat = |(node, channel): (NodeIndex, Channel)| {
             // A retry asks for an immediate response instead of long polling.
             let is_retry = sent_at.lock().replace(now()).is_some();
-            let wait = if is_retry { Duration::ZERO } else { max_wait };
-            let request = self.request_for(&heartbeat, wait);
+            let long_poll_wait = if is_retry { Duration::ZERO } else { max_wait };
+            let request = self.request_for(&heartbeat, long_poll_wait);
             async move {
-                let send = session.send_heartbeat(node, channel, request).boxed();
-                let response = tokio::time::timeout(wait + response_timeout, send).await;
+                let send_future = session.send_heartbeat(node, channel, request).boxed();
+                let response = tokio::time::timeout(long_poll_wait + response_timeout, send_future).await;
                 response.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")))
             }
         };
-        let response = self.client.call_with_node(max_wait + response_timeout, attempt).await;
+        let response = self.client.call_with_node(max_wait + response_timeout, attempt_heartbeat).await;
         let id = heartbeat.id;
         let response = response.and_then(|response| parse_assignment(response.value));
         match response {
@@ -291,14 +293,14 @@ impl Session {
     /// them.
     pub(super) async fn commit(&self) -> Result<Vec<Partition>, SdkError> {
         let _guard = self.commit_lock.lock().await;
-        let pending = self.member.lock().pending_commit();
-        let Some(pending) = pending else { return Ok(vec![]) };
+        let pending_commit = self.member.lock().pending_commit();
+        let Some(pending_commit) = pending_commit else { return Ok(vec![]) };
         let request = v1::CommitRequest {
             stream: self.request_template.stream.clone(),
             group: self.request_template.group.clone(),
             member: self.request_template.member.clone(),
-            holds: owned_to_wire(&pending.owned_epochs),
-            cursor: pending.cursor.to_bytes().into(),
+            holds: owned_to_wire(&pending_commit.owned_epochs),
+            cursor: pending_commit.cursor.to_bytes().into(),
             ..v1::CommitRequest::default()
         };
         let attempt =
@@ -306,7 +308,7 @@ impl Session {
         let response =
             self.client.call_with_node(self.client.options().attempt_timeout, attempt).await?.value;
         let lost_partitions: Vec<Partition> = response.lost.into_iter().map(Partition).collect();
-        self.member.lock().on_committed(&pending, &lost_partitions);
+        self.member.lock().on_committed(&pending_commit, &lost_partitions);
         self.wake_task();
         Ok(lost_partitions)
     }
@@ -358,7 +360,7 @@ fn parse_assignment(response: v1::HeartbeatResponse) -> Result<Assignment, SdkEr
         partition: Partition(row.partition),
         epoch: row.epoch,
         is_revoked: row.give_up,
-        redelivered_before: Hlc(row.repeated_before_hlc),
+        redelivered_before_hlc: Hlc(row.repeated_before_hlc),
         redelivered_region: u16::try_from(row.repeated_region)
             .ok()
             .filter(|region| *region > 0)

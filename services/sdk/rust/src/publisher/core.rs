@@ -39,7 +39,7 @@ use failover::RegionHealth;
 use recreated::RecreatedStream;
 
 /// After this long without a response, the leaders are refreshed, since the node may have lost leadership.
-pub(super) const LEADER_PROBE_AFTER: Duration = Duration::from_millis(300);
+pub(super) const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(300);
 /// How long to wait for a former leader before resending its unanswered batches to the new leader. There is no wait if
 /// the former leader was already slow to respond.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(500);
@@ -50,7 +50,7 @@ const SEQUENCE_ERROR_GRACE: (Duration, u32) = (Duration::from_secs(5), 4);
 /// How long to wait for a deleted stream to be recreated.
 const RECREATE_GRACE: Duration = Duration::from_secs(5);
 
-/// The configuration of a [`Core`].
+/// The configuration of a [`PublisherCore`].
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) stream: StreamRef,
@@ -87,7 +87,7 @@ pub(crate) struct PushResult<T> {
     pub(crate) ticket: T,
     /// The node whose sender must be woken, because it has new work.
     pub(crate) wake_node: Option<NodeIndex>,
-    /// Whether the event must wait for a session or a timer, neither of which the sender handles.
+    /// Whether the event cannot be sent yet, because it waits for a producer session or a timer.
     pub(crate) is_blocked: bool,
 }
 
@@ -121,16 +121,16 @@ impl Connection {
     /// Returns when to refresh the leaders if no response arrives.
     fn probe_at(&self) -> Option<Instant> {
         (self.pending_requests > 0)
-            .then(|| self.last_response_at.max(self.last_probe_at) + LEADER_PROBE_AFTER)
+            .then(|| self.last_response_at.max(self.last_probe_at) + SLOW_RESPONSE_THRESHOLD)
     }
 
-    /// Whether requests have been unanswered for at least [`LEADER_PROBE_AFTER`].
+    /// Whether requests have been unanswered for at least [`SLOW_RESPONSE_THRESHOLD`].
     fn is_slow(&self, now: Instant) -> bool {
-        self.pending_requests > 0 && now >= self.last_response_at + LEADER_PROBE_AFTER
+        self.pending_requests > 0 && now >= self.last_response_at + SLOW_RESPONSE_THRESHOLD
     }
 }
 
-pub(crate) struct Core<W> {
+pub(crate) struct PublisherCore<W> {
     settings: Settings,
     durability: DurabilityRequirement,
     /// The send queue of each partition, including newly added partitions to which no key is mapped yet.
@@ -168,7 +168,7 @@ pub(crate) struct Core<W> {
     rng: StdRng,
 }
 
-impl<W: Waiters> Core<W> {
+impl<W: Waiters> PublisherCore<W> {
     pub(crate) fn new(settings: Settings, now: Instant, rng: StdRng) -> Self {
         let partitions = (0..settings.partitions)
             .map(|_| Partition::new(settings.codec, settings.max_batch_bytes, settings.max_event_bytes, now))
@@ -220,8 +220,8 @@ impl<W: Waiters> Core<W> {
             return Err(error.for_later_event());
         }
         let partitions = self.partitions();
-        let by_key = partition.is_none() && event.key.is_some();
-        let index = match (partition, &event.key) {
+        let is_partitioned_by_key = partition.is_none() && event.key.is_some();
+        let partition_index = match (partition, &event.key) {
             (Some(partition), _) if partition.0 >= partitions => {
                 return Err(PublishError::NoSuchPartition { partition, partitions });
             }
@@ -234,14 +234,15 @@ impl<W: Waiters> Core<W> {
                 self.sticky_partition
             }
         };
-        let partition = &mut self.partitions[index];
+        let partition = &mut self.partitions[partition_index];
         if !partition.has_work() {
             partition.expire_session(now, self.settings.session_idle_timeout);
         }
         // Only the first queued event wakes the sender, which then takes all of them.
         let is_first_queued = !partition.has_unsequenced();
-        let ticket =
-            partition.push(event, by_key, waiter, &mut self.buffer_pool).map_err(PublishError::Event)?;
+        let ticket = partition
+            .push(event, is_partitioned_by_key, waiter, &mut self.buffer_pool)
+            .map_err(PublishError::Event)?;
         let wake_node = is_first_queued.then(|| partition.target_node());
         let is_blocked = is_first_queued && !partition.is_ready(now, self.session.as_ref());
         if self.pending_events == 0 {
@@ -310,7 +311,7 @@ impl<W: Waiters> Core<W> {
         nodes
     }
 
-    /// Whether [`Core::next_request`] would return a request for `node`.
+    /// Whether [`PublisherCore::next_request`] would return a request for `node`.
     pub(crate) fn can_send(&self, now: Instant, node: NodeIndex) -> bool {
         let is_ready_for_node =
             |p: &Partition<W>| p.target_node() == node && p.is_ready(now, self.session.as_ref());
@@ -325,18 +326,18 @@ impl<W: Waiters> Core<W> {
             return None;
         }
         let connection = self.connections.get_mut(&node)?;
-        let count = self.partitions.len();
-        for step in 0..count {
-            let index = (self.scan_cursor + step) % count;
+        let partition_count = self.partitions.len();
+        for step in 0..partition_count {
+            let index = (self.scan_cursor + step) % partition_count;
             if self.partitions[index].target_node() != node {
                 continue;
             }
             match self.partitions[index].next_to_send(now, self.session.as_ref()) {
                 Ok(None) => {}
                 Ok(Some(batch)) => {
-                    self.scan_cursor = (index + 1) % count;
+                    self.scan_cursor = (index + 1) % partition_count;
                     if index == self.sticky_partition {
-                        self.sticky_partition = (index + 1) % count;
+                        self.sticky_partition = (index + 1) % partition_count;
                     }
                     if connection.pending_requests == 0 {
                         connection.last_response_at = now;
@@ -354,7 +355,7 @@ impl<W: Waiters> Core<W> {
                         stream: Some(self.settings.stream.clone()),
                         partition: index as u32,
                         batch: batch.bytes,
-                        durability: Some(self.durability.durability()),
+                        durability: Some(self.durability.to_wire()),
                         deadline_ms: self.durability.deadline_ms(),
                         stream_id: self.settings.stream_id.0,
                         partitions: if batch.by_key { self.settings.partitions } else { 0 },
@@ -379,8 +380,8 @@ impl<W: Waiters> Core<W> {
     }
 
     pub(crate) fn on_disconnected(&mut self, node: NodeIndex, fault: Option<&Fault>) {
-        // After a quota error, unanswered requests were never accepted, because a node answers all accepted ones
-        // before it closes the connection.
+        // After a quota error, treat the unanswered requests as never sent. A node answers every request that it
+        // accepted before it closes the connection.
         if let Some(Fault::Retry { reason: Some(Reason::QuotaExceeded), .. }) = fault {
             self.mark_never_sent(node);
         }
@@ -405,16 +406,17 @@ impl<W: Waiters> Core<W> {
         {
             // Mark the request so that its batch's send count is not decremented twice.
             attempt.is_abandoned = true;
-            let window = &mut self.partitions[attempt.partition].sequenced_batches;
-            if let Some(batch) = window.iter_mut().find(|batch| batch.sequence == attempt.sequence) {
+            let in_flight_batches = &mut self.partitions[attempt.partition].sequenced_batches;
+            if let Some(batch) = in_flight_batches.iter_mut().find(|batch| batch.sequence == attempt.sequence)
+            {
                 batch.attempts = batch.attempts.saturating_sub(1);
             }
         }
     }
 
-    /// Whether no partition sends to `node` or awaits a response from it. Its connection should then be closed, so that
-    /// abandoned requests do not delay later ones.
-    pub(crate) fn is_unneeded(&self, node: NodeIndex) -> bool {
+    /// Whether no partition sends to `node` or awaits a response from it. The caller should then close the connection,
+    /// so that abandoned requests do not delay later ones.
+    pub(crate) fn is_connection_unneeded(&self, node: NodeIndex) -> bool {
         let is_awaited = |attempt: &InFlightRequest| attempt.node == node && !attempt.is_abandoned;
         self.partitions.iter().all(|partition| partition.target_node() != node)
             && !self.in_flight_requests.values().any(is_awaited)
@@ -488,7 +490,7 @@ impl<W: Waiters> Core<W> {
                     }
                     return self.fail_rejected(now, index);
                 }
-                Err(text) => return self.fail_all(now, PublishError::Protocol(text)),
+                Err(description) => return self.fail_all(now, PublishError::Protocol(description)),
             },
             Some(BatchOutcome::Error(error)) => error,
             None => {
@@ -497,12 +499,12 @@ impl<W: Waiters> Core<W> {
         };
         batch.state = BatchState::Unsent;
         let error = match fault::classify_stream_error(&error) {
-            Fault::Retry { retry_after, reason, text } => {
+            Fault::Retry { retry_after, reason, description } => {
                 if matches!(reason, Some(Reason::NotLeader | Reason::NotReady)) {
                     (self.leaders_stale, self.needs_wake) = (true, true);
                 }
                 partition.clear_sequence_errors();
-                return self.schedule_retry(now, index, retry_after, text);
+                return self.schedule_retry(now, index, retry_after, description);
             }
             Fault::Rejected(error) if error.reason == Reason::StreamRecreated => {
                 // Do not count this attempt, because it cannot have stored the batch.
@@ -516,8 +518,8 @@ impl<W: Waiters> Core<W> {
                 }
                 return self.fail_pending(now, &error);
             }
-            // This sequence error only follows from the rejection of an earlier batch, so resend both in order. If the
-            // earlier batch starts the session, the server does not know the session yet.
+            // An earlier batch was rejected, which caused this sequence error, so resend both in order. The error is
+            // `ProducerExpired` if the earlier batch was the session's first.
             Fault::Rejected(error) if !was_oldest && is_sequence_error(error.reason) => {
                 return partition.schedule_resend(now);
             }
@@ -566,14 +568,14 @@ impl<W: Waiters> Core<W> {
     fn fail_rejected(&mut self, now: Instant, index: usize) {
         let oldest_batch = self.partitions[index].sequenced_batches.front_mut();
         let Some(error) = oldest_batch.and_then(|batch| batch.rejection.take()) else { return };
-        let earlier = Arc::new(error.clone());
+        let earlier_error = Arc::new(error.clone());
         let mut oldest_batch_error = Some(error);
         for DroppedBatch { waiters, event_count, attempts } in self.partitions[index].drop_all(now) {
             let error = oldest_batch_error.take().unwrap_or_else(|| PublishError::Abandoned {
-                earlier: Arc::clone(&earlier),
+                earlier: Arc::clone(&earlier_error),
                 // If the earlier batch was not stored, neither was this batch, because the server accepts no gap in
                 // the sequence.
-                stored: if earlier.stored() == Stored::No {
+                stored: if earlier_error.stored() == Stored::No {
                     Stored::No
                 } else {
                     stored_after_attempts(attempts)
@@ -585,7 +587,7 @@ impl<W: Waiters> Core<W> {
 
     // Timers.
 
-    /// Returns when [`Core::on_tick`] must next be called if no input arrives.
+    /// Returns when [`PublisherCore::on_tick`] must next be called if no input arrives.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         if self.fatal_error.is_some() {
             return None;
@@ -593,7 +595,7 @@ impl<W: Waiters> Core<W> {
         let progress_deadline =
             (self.pending_events > 0).then(|| self.last_progress_at + self.settings.progress_timeout);
         let probe_deadline = self.connections.values().filter_map(Connection::probe_at).min();
-        let pause_deadline = self.partitions.iter().filter_map(Partition::wakes_at).min();
+        let pause_deadline = self.partitions.iter().filter_map(Partition::backoff_ends_at).min();
         let old_leader_deadline = self
             .partitions
             .iter()
@@ -605,7 +607,7 @@ impl<W: Waiters> Core<W> {
 
     pub(crate) fn on_tick(&mut self, now: Instant) {
         for partition in &mut self.partitions {
-            partition.on_time(now);
+            partition.clear_elapsed_backoff(now);
         }
         for connection in self.connections.values_mut() {
             if connection.probe_at().is_some_and(|at| now >= at) {
@@ -619,19 +621,19 @@ impl<W: Waiters> Core<W> {
         if self.fatal_error.is_some() || self.pending_events == 0 || waited < self.settings.progress_timeout {
             return;
         }
-        let sent = self
+        let sent_events = self
             .partitions
             .iter()
             .flat_map(|partition| &partition.sequenced_batches)
             .filter(|batch| batch.attempts > 0 && batch.state != BatchState::Acked)
             .map(|batch| u64::from(batch.event_count))
             .sum();
-        let last = self.node_errors.best_message().unwrap_or("no response").to_owned();
+        let last_error = self.node_errors.best_message().unwrap_or("no response").to_owned();
         let error = PublishError::Stalled {
             waited,
             events: self.pending_events,
-            sent,
-            last,
+            sent: sent_events,
+            last: last_error,
             stored: Stored::Unknown,
         };
         self.fail_all(now, error);
@@ -652,8 +654,8 @@ impl<W: Waiters> Core<W> {
                 .is_some_and(|since| is_on_slow_node || now >= since + OLD_LEADER_GRACE)
             {
                 partition.on_disconnected();
-                let attempts = self.in_flight_requests.values_mut();
-                attempts
+                let requests = self.in_flight_requests.values_mut();
+                requests
                     .filter(|attempt| attempt.partition == index)
                     .for_each(|attempt| attempt.is_abandoned = true);
                 self.needs_wake = true;

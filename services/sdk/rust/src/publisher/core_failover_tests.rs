@@ -37,8 +37,8 @@ fn failover_fails_in_doubt_events_and_resends_rest() {
         let Some(PublishError::Stalled { events: 6, sent: 4, stored: Stored::Unknown, .. }) = error else {
             panic!("{event}: {error:?}")
         };
-        let text = error.as_ref().map(ToString::to_string).unwrap_or_default();
-        assert!(text.contains("it is unknown whether this event is stored"), "{text}");
+        let error_message = error.as_ref().map(ToString::to_string).unwrap_or_default();
+        assert!(error_message.contains("it is unknown whether this event is stored"), "{error_message}");
     }
     let resent_requests = fixture.send();
     assert_eq!(decode_requests(&resent_requests), [(1, 0, vec![5]), (1, 1, vec![6])]);
@@ -56,8 +56,9 @@ fn failover_resends_in_doubt_events_if_duplicates_allowed() {
     fixture.fail_over(true);
     assert!(fixture.take_outcomes().is_empty());
     let resent_requests = fixture.send();
-    let expected: Vec<(i64, i32, Vec<u64>)> = (0..5).map(|number| (1, number as i32, vec![number])).collect();
-    assert_eq!(decode_requests(&resent_requests), expected);
+    let expected_requests: Vec<(i64, i32, Vec<u64>)> =
+        (0..5).map(|number| (1, number as i32, vec![number])).collect();
+    assert_eq!(decode_requests(&resent_requests), expected_requests);
     resent_requests.iter().zip(0..).for_each(|(request, offset)| fixture.ack(request, offset));
     fixture.send().iter().for_each(|request| fixture.ack(request, 5));
     assert_eq!(fixture.take_acked_events(), [0, 1, 2, 3, 4, 5]);
@@ -66,7 +67,7 @@ fn failover_resends_in_doubt_events_if_duplicates_allowed() {
 #[test]
 fn quota_rejection_is_in_doubt_only_after_earlier_attempt() {
     let quota_fault =
-        Fault::Retry { retry_after: None, reason: Some(Reason::QuotaExceeded), text: String::new() };
+        Fault::Retry { retry_after: None, reason: Some(Reason::QuotaExceeded), description: String::new() };
     for (first_fault, expected_failures) in [(&quota_fault, 0), (&Fault::transport("connection reset"), 1)] {
         let mut fixture = Harness::ready();
         _ = fixture.push_event();
@@ -200,16 +201,19 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
             }
         }
         for (event, error) in results {
-            let count = store_counts.get(&event).copied().unwrap_or_default();
-            let is_valid = match &error {
-                None => count == 1 || allow_duplicates && count == 2,
+            let times_stored = store_counts.get(&event).copied().unwrap_or_default();
+            let is_outcome_consistent = match &error {
+                None => times_stored == 1 || allow_duplicates && times_stored == 2,
                 Some(PublishError::Stalled { stored: Stored::Unknown, .. }) => {
-                    !allow_duplicates && count <= 1
+                    !allow_duplicates && times_stored <= 1
                 }
                 Some(_) => false,
             };
-            assert!(is_valid, "seed {seed}: event {event} is stored {count} times after {error:?}");
-            duplicates += usize::from(count == 2);
+            assert!(
+                is_outcome_consistent,
+                "seed {seed}: event {event} is stored {times_stored} times after {error:?}"
+            );
+            duplicates += usize::from(times_stored == 2);
             unknown_outcomes += usize::from(error.is_some());
         }
     }

@@ -145,8 +145,8 @@ fn ignores_late_response_for_removed_partition() {
     for partition in [0, 1] {
         let event =
             Event { value: Some(Bytes::from(vec![0; 8])), timestamp: Timestamp(1), ..Event::default() };
-        let target = Some(meridian_types::Partition(partition));
-        fixture.core.push(fixture.now, &event, target, partition.into()).unwrap();
+        let target_partition = Some(meridian_types::Partition(partition));
+        fixture.core.push(fixture.now, &event, target_partition, partition.into()).unwrap();
     }
     let sent_requests = fixture.send();
     // Partition 1 gets another leader, and the old one does not respond to its request.
@@ -182,7 +182,7 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
             steps += 1;
             assert!(steps < 50_000, "seed {seed}: no end");
             is_recreated |= fixture.next_event > events_before_recreation && rng.random_bool(0.1);
-            let mut serve = |request: PublishBatchesRequest| {
+            let mut handle_request = |request: PublishBatchesRequest| {
                 let response = match (request.stream_id, is_recreated) {
                     (1, true) => return recreated_response(&request, 2, partitions),
                     (1, false) => old_stream.append(&request),
@@ -203,12 +203,12 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
             match rng.random_range(0..13) {
                 0..3 if fixture.next_event < total_events => _ = fixture.push_event(),
                 3..6 => in_flight_requests.extend(fixture.core.next_request(fixture.now, NODE)),
-                6..8 => responses.extend(in_flight_requests.pop_front().map(&mut serve)),
+                6..8 => responses.extend(in_flight_requests.pop_front().map(&mut handle_request)),
                 8..10 if !responses.is_empty() => {
                     let delayed_response = responses.remove(rng.random_range(0..responses.len()));
                     fixture.core.on_response(fixture.now, delayed_response);
                 }
-                10 => drop(orphaned_requests.pop_front().map(&mut serve)),
+                10 => drop(orphaned_requests.pop_front().map(&mut handle_request)),
                 11 if connected && rng.random_bool(0.1) => {
                     if rng.random_bool(0.5) {
                         orphaned_requests.append(&mut in_flight_requests);
@@ -246,13 +246,16 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
             events.iter().for_each(|event| *store_counts.entry(*event).or_default() += 1);
         }
         for (event, error) in results {
-            let count = store_counts.get(&event).copied().unwrap_or_default();
-            let is_valid = match error {
-                None => count == 1,
-                Some(Stored::No) => count == 0,
-                Some(Stored::Unknown) => count <= 1,
+            let times_stored = store_counts.get(&event).copied().unwrap_or_default();
+            let is_outcome_consistent = match error {
+                None => times_stored == 1,
+                Some(Stored::No) => times_stored == 0,
+                Some(Stored::Unknown) => times_stored <= 1,
             };
-            assert!(is_valid, "seed {seed}: event {event} is stored {count} times after {error:?}");
+            assert!(
+                is_outcome_consistent,
+                "seed {seed}: event {event} is stored {times_stored} times after {error:?}"
+            );
         }
         runs_using_new_stream += usize::from(!new_stream.log.is_empty());
     }

@@ -26,9 +26,9 @@ fn response(
     }
 }
 
-fn event(number: u64, key: Option<u64>) -> Event {
+fn event(event_number: u64, key: Option<u64>) -> Event {
     let key = key.map(|key| Bytes::from(format!("key{key}")));
-    let value = Some(Bytes::copy_from_slice(&number.to_be_bytes()));
+    let value = Some(Bytes::copy_from_slice(&event_number.to_be_bytes()));
     Event { key, value, timestamp: Timestamp(1), ..Event::default() }
 }
 
@@ -47,14 +47,14 @@ fn remaps_rejected_and_queued_events_in_order() {
     fixture.start_session();
     fixture.core.on_connected(fixture.now, NODE);
     let key = find_remapped_key(2, 8);
-    let push = |fixture: &mut Harness| {
+    let push_event = |fixture: &mut Harness| {
         fixture
             .core
             .push(fixture.now, &event(fixture.next_event, Some(key)), None, fixture.next_event)
             .unwrap();
         fixture.next_event += 1;
     };
-    (0..4).for_each(|_| push(&mut fixture));
+    (0..4).for_each(|_| push_event(&mut fixture));
     let sent_requests = fixture.send();
     assert!(sent_requests.len() == 4 && sent_requests.iter().all(|request| request.partitions == 2));
     let first_result = server.append(&sent_requests[0]);
@@ -64,7 +64,7 @@ fn remaps_rejected_and_queued_events_in_order() {
     // The last batch is rejected before the first is acknowledged.
     for (request, result) in sent_requests[1..].iter().zip(results).rev() {
         fixture.core.on_response(fixture.now, response(request, result, 8));
-        push(&mut fixture);
+        push_event(&mut fixture);
         assert!(fixture.send().is_empty() && !fixture.core.needs_session(), "the first is still under way");
     }
     fixture.core.on_response(fixture.now, response(&sent_requests[0], first_result, 2));
@@ -84,7 +84,10 @@ fn remaps_rejected_and_queued_events_in_order() {
         fixture.core.on_response(fixture.now, response(request, result, 8));
     }
     assert_eq!(fixture.take_acked_events(), [1, 2, 3, 4, 5, 6]);
-    assert_eq!(server.log.iter().map(|(_, number)| *number).collect::<Vec<_>>(), [0, 1, 2, 3, 4, 5, 6]);
+    assert_eq!(
+        server.log.iter().map(|(_, event_number)| *event_number).collect::<Vec<_>>(),
+        [0, 1, 2, 3, 4, 5, 6]
+    );
 }
 
 #[test]
@@ -92,13 +95,16 @@ fn partition_increase_keeps_explicit_partitions_and_allows_new_ones() {
     let mut fixture = Harness::new(2, 1);
     fixture.start_session();
     fixture.core.on_connected(fixture.now, NODE);
-    let partition = |number| Some(meridian_types::Partition(number));
-    let push = |fixture: &mut Harness, index| {
-        let number = fixture.next_event;
+    let partition = |event_number| Some(meridian_types::Partition(event_number));
+    let push_event = |fixture: &mut Harness, index| {
+        let event_number = fixture.next_event;
         fixture.next_event += 1;
-        fixture.core.push(fixture.now, &event(number, Some(number)), partition(index), number).map(drop)
+        fixture
+            .core
+            .push(fixture.now, &event(event_number, Some(event_number)), partition(index), event_number)
+            .map(drop)
     };
-    push(&mut fixture, 1).unwrap();
+    push_event(&mut fixture, 1).unwrap();
     let sent_requests = fixture.send();
     assert_eq!(
         (sent_requests[0].partition, sent_requests[0].partitions),
@@ -107,10 +113,10 @@ fn partition_increase_keeps_explicit_partitions_and_allows_new_ones() {
     );
     let no_such_partition =
         PublishError::NoSuchPartition { partition: meridian_types::Partition(5), partitions: 2 };
-    assert_eq!(push(&mut fixture, 5), Err(no_such_partition));
+    assert_eq!(push_event(&mut fixture, 5), Err(no_such_partition));
     fixture.core.on_partition_count(fixture.now, 8);
-    push(&mut fixture, 5).unwrap();
-    push(&mut fixture, 1).unwrap();
+    push_event(&mut fixture, 5).unwrap();
+    push_event(&mut fixture, 1).unwrap();
     assert!(fixture.send().is_empty(), "one is under way");
     fixture.core.on_response(fixture.now, ack_response(&sent_requests[0], 0, false));
     let sent_requests = fixture.send();
@@ -139,13 +145,13 @@ fn resends_later_batch_after_partitions_changed_error() {
     fixture.core.on_response(fixture.now, response(&sent_requests[1], Err(Reason::ProducerExpired), 2));
     fixture.core.on_response(fixture.now, response(&sent_requests[0], Err(Reason::PartitionsChanged), 2));
     fixture.start_session();
-    let numbers = |sent_requests: Vec<PublishBatchesRequest>| {
+    let sorted_event_numbers = |sent_requests: Vec<PublishBatchesRequest>| {
         let mut event_numbers: Vec<u64> =
             sent_requests.iter().flat_map(|request| decode_request(request).2).collect();
         event_numbers.sort_unstable();
         event_numbers
     };
-    assert_eq!(numbers(fixture.send()), [0, 1]);
+    assert_eq!(sorted_event_numbers(fixture.send()), [0, 1]);
     assert!(fixture.take_outcomes().is_empty());
 }
 
@@ -172,13 +178,15 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
             assert!(steps < 100_000, "seed {seed}: no end");
             match rng.random_range(0..14) {
                 0..3 if fixture.next_event < total_events => {
-                    let number = fixture.next_event;
-                    let position =
+                    let event_number = fixture.next_event;
+                    let requested_partition =
                         rng.random_bool(0.2).then(|| rng.random_range(0..fixture.core.partitions()));
-                    explicit_partition.extend(position.map(|position| (number, position)));
-                    let event = event(number, Some(number % KEY_COUNT));
-                    let position = position.map(meridian_types::Partition);
-                    fixture.core.push(fixture.now, &event, position, number).unwrap();
+                    explicit_partition.extend(
+                        requested_partition.map(|requested_partition| (event_number, requested_partition)),
+                    );
+                    let event = event(event_number, Some(event_number % KEY_COUNT));
+                    let requested_partition = requested_partition.map(meridian_types::Partition);
+                    fixture.core.push(fixture.now, &event, requested_partition, event_number).unwrap();
                     fixture.next_event += 1;
                 }
                 3..6 => in_flight_requests.extend(fixture.core.next_request(fixture.now, NODE)),
@@ -234,9 +242,12 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
             }
             partition_count_at_append.resize(server.log.len(), server.partitions);
             for ResolvedBatch { waiters, result } in fixture.core.take_outcomes() {
-                let position = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+                let requested_partition = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (index, waiter) in waiters.into_iter().enumerate() {
-                    let location = (position.lane.partition.0, position.first_offset.0 + index as u64);
+                    let location = (
+                        requested_partition.lane.partition.0,
+                        requested_partition.first_offset.0 + index as u64,
+                    );
                     assert!(positions.insert(waiter, location).is_none(), "seed {seed}: two outcomes");
                 }
             }
@@ -244,21 +255,28 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
         assert_eq!(fixture.core.pending_events(), 0, "seed {seed}");
         let mut log_ends: HashMap<u32, u64> = HashMap::new();
         let mut last_event_by_key: HashMap<(u64, Option<u32>), u64> = HashMap::new();
-        for (&(partition, number), &partition_count) in server.log.iter().zip(&partition_count_at_append) {
-            let end = log_ends.entry(partition).or_default();
-            assert_eq!(positions.remove(&number), Some((partition, *end)), "seed {seed}: event {number}");
-            *end += 1;
-            let (key, position) = (number % KEY_COUNT, explicit_partition.get(&number).copied());
-            let expected = partition_for_key(format!("key{key}").as_bytes(), partition_count).0;
+        for (&(partition, event_number), &partition_count) in
+            server.log.iter().zip(&partition_count_at_append)
+        {
+            let log_end = log_ends.entry(partition).or_default();
+            assert_eq!(
+                positions.remove(&event_number),
+                Some((partition, *log_end)),
+                "seed {seed}: event {event_number}"
+            );
+            *log_end += 1;
+            let (key, requested_partition) =
+                (event_number % KEY_COUNT, explicit_partition.get(&event_number).copied());
+            let expected_partition = partition_for_key(format!("key{key}").as_bytes(), partition_count).0;
             assert_eq!(
                 partition,
-                position.unwrap_or(expected),
-                "seed {seed}: event {number} of {partition_count}"
+                requested_partition.unwrap_or(expected_partition),
+                "seed {seed}: event {event_number} of {partition_count}"
             );
-            let previous_event = last_event_by_key.insert((key, position), number);
+            let previous_event = last_event_by_key.insert((key, requested_partition), event_number);
             assert!(
-                previous_event < Some(number),
-                "seed {seed}: {previous_event:?} is stored before {number}"
+                previous_event < Some(event_number),
+                "seed {seed}: {previous_event:?} is stored before {event_number}"
             );
         }
         assert!(positions.is_empty(), "seed {seed}: not stored: {positions:?}");

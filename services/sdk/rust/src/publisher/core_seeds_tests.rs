@@ -32,13 +32,13 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
             match rng.random_range(0..13) {
                 0..3 if harness.next_event < total_events => {
                     let partition = rng.random_range(0..partitions);
-                    let number = harness.next_event;
-                    let value = Some(Bytes::copy_from_slice(&number.to_be_bytes()));
+                    let event_number = harness.next_event;
+                    let value = Some(Bytes::copy_from_slice(&event_number.to_be_bytes()));
                     let event = Event { value, timestamp: Timestamp(1), ..Event::default() };
-                    let location = Some(meridian_types::Partition(partition));
-                    harness.core.push(harness.now, &event, location, number).unwrap();
+                    let target_partition = Some(meridian_types::Partition(partition));
+                    harness.core.push(harness.now, &event, target_partition, event_number).unwrap();
                     harness.next_event += 1;
-                    pushed_events[partition as usize].push(number);
+                    pushed_events[partition as usize].push(event_number);
                 }
                 3..6 => in_flight.extend(harness.core.next_request(harness.now, NODE)),
                 6..8 => {
@@ -87,9 +87,12 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
                 }
             }
             for ResolvedBatch { waiters, result } in harness.core.take_outcomes() {
-                let location = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-                for (index, waiter) in waiters.into_iter().enumerate() {
-                    let position = (location.lane.partition.0, location.first_offset.0 + index as u64);
+                let target_partition = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+                for (node_index, waiter) in waiters.into_iter().enumerate() {
+                    let position = (
+                        target_partition.lane.partition.0,
+                        target_partition.first_offset.0 + node_index as u64,
+                    );
                     assert!(positions.insert(waiter, position).is_none(), "seed {seed}: two outcomes");
                 }
             }
@@ -97,8 +100,8 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
         for (partition, pushed_events) in pushed_events.iter().enumerate() {
             let log = server.events(partition as u32);
             assert_eq!(&log, pushed_events, "seed {seed}: partition {partition}");
-            for (offset, number) in log.iter().enumerate() {
-                assert_eq!(positions[number], (partition as u32, offset as u64), "seed {seed}");
+            for (offset, event_number) in log.iter().enumerate() {
+                assert_eq!(positions[event_number], (partition as u32, offset as u64), "seed {seed}");
             }
         }
     }
@@ -127,19 +130,19 @@ fn stores_each_event_once_in_order_across_leader_changes() {
             steps += 1;
             assert!(steps < 100_000, "seed {seed}: no end");
             let node = rng.random_range(0..nodes);
-            let index = NodeIndex(node);
+            let node_index = NodeIndex(node);
             match rng.random_range(0..16) {
                 0..3 if harness.next_event < total_events => {
                     let partition = rng.random_range(0..partitions);
-                    let number = harness.next_event;
-                    let value = Some(Bytes::copy_from_slice(&number.to_be_bytes()));
+                    let event_number = harness.next_event;
+                    let value = Some(Bytes::copy_from_slice(&event_number.to_be_bytes()));
                     let event = Event { value, timestamp: Timestamp(1), ..Event::default() };
-                    let location = Some(meridian_types::Partition(partition));
-                    harness.core.push(harness.now, &event, location, number).unwrap();
+                    let target_partition = Some(meridian_types::Partition(partition));
+                    harness.core.push(harness.now, &event, target_partition, event_number).unwrap();
                     harness.next_event += 1;
-                    pushed_events[partition as usize].push(number);
+                    pushed_events[partition as usize].push(event_number);
                 }
-                3..6 => in_flight[node].extend(harness.core.next_request(harness.now, index)),
+                3..6 => in_flight[node].extend(harness.core.next_request(harness.now, node_index)),
                 6..9 => {
                     if let Some(request) = in_flight[node].pop_front() {
                         let is_leader = leaders[request.partition as usize] == node;
@@ -169,7 +172,7 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                     }
                     in_flight[node].clear();
                     responses.retain(|(sender, ..)| *sender != node);
-                    harness.core.on_disconnected(index, None);
+                    harness.core.on_disconnected(node_index, None);
                     connected[node] = false;
                 }
                 13 => {
@@ -179,8 +182,9 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                     // The client's view of the leaders is delayed and sometimes wrong.
                     if rng.random_bool(0.5) {
                         let partition = rng.random_range(0..partitions as usize);
-                        let is_correct = rng.random_bool(0.7);
-                        targets[partition] = NodeIndex(if is_correct { leaders[partition] } else { node });
+                        let knows_real_leader = rng.random_bool(0.7);
+                        targets[partition] =
+                            NodeIndex(if knows_real_leader { leaders[partition] } else { node });
                         harness.core.set_targets(harness.now, &targets, true);
                     }
                 }
@@ -191,7 +195,7 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                 }
                 _ => {
                     if !connected[node] {
-                        harness.core.on_connected(harness.now, index);
+                        harness.core.on_connected(harness.now, node_index);
                         connected[node] = true;
                     }
                     if harness.core.needs_session() {
@@ -201,9 +205,12 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                 }
             }
             for ResolvedBatch { waiters, result } in harness.core.take_outcomes() {
-                let location = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-                for (index, waiter) in waiters.into_iter().enumerate() {
-                    let position = (location.lane.partition.0, location.first_offset.0 + index as u64);
+                let target_partition = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+                for (node_index, waiter) in waiters.into_iter().enumerate() {
+                    let position = (
+                        target_partition.lane.partition.0,
+                        target_partition.first_offset.0 + node_index as u64,
+                    );
                     assert!(positions.insert(waiter, position).is_none(), "seed {seed}: two outcomes");
                 }
             }
@@ -211,8 +218,8 @@ fn stores_each_event_once_in_order_across_leader_changes() {
         for (partition, pushed_events) in pushed_events.iter().enumerate() {
             let log = server.events(partition as u32);
             assert_eq!(&log, pushed_events, "seed {seed}: partition {partition}");
-            for (offset, number) in log.iter().enumerate() {
-                assert_eq!(positions[number], (partition as u32, offset as u64), "seed {seed}");
+            for (offset, event_number) in log.iter().enumerate() {
+                assert_eq!(positions[event_number], (partition as u32, offset as u64), "seed {seed}");
             }
         }
     }

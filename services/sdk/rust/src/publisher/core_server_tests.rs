@@ -56,9 +56,9 @@ impl FakeServer {
         if sequence != *next_sequence {
             return Err(Reason::OutOfSequence);
         }
-        let end = self.end_offsets.entry(partition).or_default();
-        let offset = *end;
-        *end += events as u64;
+        let end_offset = self.end_offsets.entry(partition).or_default();
+        let offset = *end_offset;
+        *end_offset += events as u64;
         *next_sequence += events;
         recent_batches.push_back((sequence, events, offset));
         if recent_batches.len() > 5 {

@@ -22,7 +22,7 @@ use meridian_wire::{ApiError, Reason};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use super::core::{Core, ResolvedBatch, Settings};
+use super::core::{PublisherCore, ResolvedBatch, Settings};
 use super::error::{PublishError, Stored};
 use super::receipt::Waiters;
 use crate::client::NodeIndex;
@@ -67,7 +67,7 @@ impl Waiters for Vec<u64> {
 
 /// A publisher core with a manual clock. Event numbers serve as waiters.
 struct Harness {
-    core: Core<Vec<u64>>,
+    core: PublisherCore<Vec<u64>>,
     now: Instant,
     next_event: u64,
     session_count: i64,
@@ -76,7 +76,7 @@ struct Harness {
 impl Harness {
     fn new(partitions: u32, batch_bytes: usize) -> Self {
         let now = Instant::now();
-        let core = Core::new(settings(partitions, batch_bytes), now, StdRng::seed_from_u64(1));
+        let core = PublisherCore::new(settings(partitions, batch_bytes), now, StdRng::seed_from_u64(1));
         Self { core, now, next_event: 0, session_count: 0 }
     }
 
@@ -94,12 +94,12 @@ impl Harness {
     }
 
     fn push_event(&mut self) -> u64 {
-        let number = self.next_event;
+        let event_number = self.next_event;
         self.next_event += 1;
-        let value = Some(Bytes::copy_from_slice(&number.to_be_bytes()));
+        let value = Some(Bytes::copy_from_slice(&event_number.to_be_bytes()));
         let event = Event { value, timestamp: Timestamp(1), ..Event::default() };
-        self.core.push(self.now, &event, None, number).unwrap();
-        number
+        self.core.push(self.now, &event, None, event_number).unwrap();
+        event_number
     }
 
     fn send(&mut self) -> Vec<PublishBatchesRequest> {
@@ -126,11 +126,11 @@ impl Harness {
     /// Takes the outcomes as (event, error), in the order in which they were decided.
     fn take_outcomes(&mut self) -> Vec<(u64, Option<PublishError>)> {
         let outcomes = self.core.take_outcomes();
-        let flatten = |outcome: ResolvedBatch<Vec<u64>>| {
+        let to_event_outcomes = |outcome: ResolvedBatch<Vec<u64>>| {
             let error = outcome.result.err();
             outcome.waiters.into_iter().map(move |waiter| (waiter, error.clone())).collect::<Vec<_>>()
         };
-        outcomes.into_iter().flat_map(flatten).collect()
+        outcomes.into_iter().flat_map(to_event_outcomes).collect()
     }
 
     fn take_acked_events(&mut self) -> Vec<u64> {
@@ -146,10 +146,10 @@ impl Harness {
 fn decode_request(request: &PublishBatchesRequest) -> (i64, i32, Vec<u64>) {
     let records = decode(request.batch.clone(), &Limits::DEFAULT).unwrap();
     let producer = records.info().producer.unwrap();
-    let numbers = records
+    let event_numbers = records
         .map(|record| u64::from_be_bytes(record.event.value.unwrap().as_ref().try_into().unwrap()))
         .collect();
-    (producer.id.0, producer.sequence.get(), numbers)
+    (producer.id.0, producer.sequence.get(), event_numbers)
 }
 
 fn ack_response(request: &PublishBatchesRequest, offset: u64, duplicate: bool) -> PublishBatchesResponse {
@@ -175,7 +175,7 @@ fn ack_response(request: &PublishBatchesRequest, offset: u64, duplicate: bool) -
 }
 
 #[test]
-fn sends_immediately_until_window_is_full_then_batches() {
+fn sends_immediately_until_in_flight_limit_then_batches() {
     let mut harness = Harness::new(1, 64 * 1024);
     harness.start_session();
     harness.core.on_connected(harness.now, NODE);
@@ -250,12 +250,13 @@ fn resends_identical_batches_in_order_after_disconnect() {
 }
 
 #[test]
-fn window_spans_five_batches_from_oldest_unacked() {
+fn in_flight_limit_counts_from_oldest_unacked_batch() {
     let mut harness = Harness::ready();
     (0..10).for_each(|_| _ = harness.push_event());
     let first_requests = harness.send();
     assert_eq!(first_requests.len(), 5);
-    // Acknowledge all but the oldest batch. If five more were sent now, the server would forget the oldest.
+    // Acknowledge all but the oldest batch. The server deduplicates only the last five batches, so sending more now
+    // would make a retry of the oldest unsafe.
     for (offset, request) in first_requests.iter().enumerate().skip(1) {
         harness.ack(request, offset as u64);
     }
@@ -402,10 +403,13 @@ fn progress_timeout_stops_publisher_and_reports_unacked_events() {
     harness.core.on_transient_error(NODE, &Fault::transport("connection refused"));
     harness.advance(Duration::from_secs(1));
     let outcomes = harness.take_outcomes();
-    let Some(PublishError::Stalled { events, sent, last, stored, .. }) = &outcomes[1].1 else {
+    let Some(PublishError::Stalled { events, sent: sent_records, last, stored, .. }) = &outcomes[1].1 else {
         panic!("{outcomes:?}")
     };
-    assert_eq!((*events, *sent, last.as_str(), *stored), (6, 4, "connection refused", Stored::Unknown));
+    assert_eq!(
+        (*events, *sent_records, last.as_str(), *stored),
+        (6, 4, "connection refused", Stored::Unknown)
+    );
     assert!(matches!(outcomes[6].1, Some(PublishError::Stalled { stored: Stored::No, .. })));
 }
 
@@ -462,15 +466,15 @@ fn rejects_only_the_event_that_exceeds_a_limit() {
 fn accepts_events_up_to_stream_size_limit() {
     let mut harness = Harness::ready();
     let settings = Settings { max_event_bytes: 5 << 20, ..settings(1, 1) };
-    harness.core = Core::new(settings, harness.now, StdRng::seed_from_u64(1));
+    harness.core = PublisherCore::new(settings, harness.now, StdRng::seed_from_u64(1));
     harness.start_session();
     harness.core.on_connected(harness.now, NODE);
     let event_of_size = |bytes: usize| Event { value: Some(Bytes::from(vec![0; bytes])), ..Event::default() };
     let result = harness.core.push(harness.now, &event_of_size((5 << 20) + 1), None, 0);
     assert!(matches!(result, Err(PublishError::Event(_))), "{result:?}");
     harness.core.push(harness.now, &event_of_size(5 << 20), None, 1).unwrap();
-    let sent = decode(harness.send()[0].batch.clone(), &Limits::STORED).unwrap();
-    assert_eq!(sent.map(|record| record.event.bytes()).collect::<Vec<_>>(), [5 << 20]);
+    let sent_records = decode(harness.send()[0].batch.clone(), &Limits::STORED).unwrap();
+    assert_eq!(sent_records.map(|record| record.event.bytes()).collect::<Vec<_>>(), [5 << 20]);
 }
 
 /// Creates a ready harness that is also connected to a second node.
@@ -517,7 +521,7 @@ fn switches_leader_after_in_flight_requests_complete() {
         (&new_leader_requests[0].batch, &new_leader_requests[1].batch),
         (&old_leader_requests[1].batch, &old_leader_requests[2].batch)
     );
-    assert!(harness.core.is_unneeded(NODE));
+    assert!(harness.core.is_connection_unneeded(NODE));
     new_leader_requests.iter().zip(1..).for_each(|(request, offset)| harness.ack(request, offset));
     assert_eq!(harness.take_acked_events(), [0, 1, 2, 3]);
 }
@@ -537,7 +541,7 @@ fn abandons_hung_leader_and_ignores_its_late_responses() {
     let new_leader_requests = harness.send_to(OTHER_NODE);
     assert_eq!(sequences(&new_leader_requests), [0, 1]);
     assert!(
-        harness.core.is_unneeded(NODE),
+        harness.core.is_connection_unneeded(NODE),
         "what was left there would be in the way of what goes there next"
     );
     // Whether the old leader stored the batches or not, its responses do not apply to the resent requests.
@@ -608,8 +612,8 @@ fn retries_sequence_errors_from_possibly_deposed_leader() {
     for (reason, recovers) in [(Reason::OutOfSequence, true), (Reason::ProducerExpired, false)] {
         let mut harness = two_node_harness();
         harness.push_event();
-        let first = harness.send_to(NODE);
-        harness.ack(&first[0], 0);
+        let first_requests = harness.send_to(NODE);
+        harness.ack(&first_requests[0], 0);
         harness.take_acked_events();
         harness.push_event();
         for attempt in 0.. {

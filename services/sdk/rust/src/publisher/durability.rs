@@ -25,18 +25,18 @@ impl DurabilityRequirement {
         Self { regions, timeout: timeout.min(REGIONS_WITHIN) }
     }
 
-    pub(crate) fn durability(self) -> Durability {
+    pub(crate) fn to_wire(self) -> Durability {
         let level = if self.regions == 0 { Level::Region } else { Level::Regions };
         Durability { level: level.into(), regions: self.regions }
     }
 
     /// Returns the request's `deadline_ms` field. 0 selects the node's default.
     pub(crate) fn deadline_ms(self) -> u64 {
-        if self.regions == 0 { 0 } else { millis(self.timeout) }
+        if self.regions == 0 { 0 } else { nonzero_millis(self.timeout) }
     }
 }
 
-fn millis(timeout: Duration) -> u64 {
+fn nonzero_millis(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
@@ -62,20 +62,24 @@ impl Client {
             regions,
             deadline_ms: 0,
         };
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             // Limit each wait, because the client also times out calls that are only waiting.
-            let wait = timeout.saturating_sub(started.elapsed()).min(self.options().retry_for / 2);
+            let long_poll_wait =
+                timeout.saturating_sub(started_at.elapsed()).min(self.options().retry_for / 2);
             let is_retry = AtomicBool::new(false);
-            let send = |channel| {
+            let send_request = |channel| {
                 // After a failure, request an immediate response instead of waiting again.
-                let wait = if is_retry.swap(true, Ordering::Relaxed) { Duration::ZERO } else { wait };
-                let request = AwaitDurableRequest { deadline_ms: millis(wait), ..request.clone() };
+                let long_poll_wait =
+                    if is_retry.swap(true, Ordering::Relaxed) { Duration::ZERO } else { long_poll_wait };
+                let request =
+                    AwaitDurableRequest { deadline_ms: nonzero_millis(long_poll_wait), ..request.clone() };
                 async move { events(channel).await_durable(request).await }
             };
-            let response = self.call(self.options().attempt_timeout + wait, send).await?.value;
+            let response =
+                self.call(self.options().attempt_timeout + long_poll_wait, send_request).await?.value;
             let durable_regions = response.position.unwrap_or_default().regions;
-            if durable_regions.len() >= regions as usize || started.elapsed() >= timeout {
+            if durable_regions.len() >= regions as usize || started_at.elapsed() >= timeout {
                 return Ok(durable_regions);
             }
         }
@@ -89,9 +93,9 @@ mod tests {
     #[test]
     fn builds_durability_and_clamps_deadline() {
         let default = DurabilityRequirement::default();
-        assert_eq!((default.durability().level, default.deadline_ms()), (Level::Region as i32, 0));
+        assert_eq!((default.to_wire().level, default.deadline_ms()), (Level::Region as i32, 0));
         let two_regions = DurabilityRequirement::new(2, Duration::from_secs(3600));
-        assert_eq!(two_regions.durability(), Durability { level: Level::Regions.into(), regions: 2 });
+        assert_eq!(two_regions.to_wire(), Durability { level: Level::Regions.into(), regions: 2 });
         assert_eq!(
             (two_regions.deadline_ms(), DurabilityRequirement::new(2, Duration::ZERO).deadline_ms()),
             (30_000, 1)

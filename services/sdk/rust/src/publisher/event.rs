@@ -70,9 +70,9 @@ impl Event {
 
     /// Returns the event's size in bytes, as counted for limits and memory accounting.
     pub(super) fn bytes(&self) -> usize {
-        let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
-        let headers: usize = self.headers.iter().map(|h| h.key.len() + length(&h.value)).sum();
-        length(&self.key) + length(&self.value) + headers
+        let len_or_zero = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
+        let headers: usize = self.headers.iter().map(|h| h.key.len() + len_or_zero(&h.value)).sum();
+        len_or_zero(&self.key) + len_or_zero(&self.value) + headers
     }
 
     /// Sets the target partition, overriding partitioning by key.

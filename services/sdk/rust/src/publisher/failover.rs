@@ -114,11 +114,11 @@ pub(super) struct RegionTarget {
 
 impl RegionTarget {
     /// Creates the target for the region at this index in the publisher's list of clients.
-    pub(super) fn new(region_index: usize, stream_row: &v1::Stream) -> Self {
-        let partitions = stream_row.settings.as_ref().map_or(0, |settings| settings.partitions);
+    pub(super) fn new(region_index: usize, stream_metadata: &v1::Stream) -> Self {
+        let partitions = stream_metadata.settings.as_ref().map_or(0, |settings| settings.partitions);
         let max_event_bytes =
-            stream_row.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
-        Self { region_index, stream_id: StreamId(stream_row.id), partitions, max_event_bytes }
+            stream_metadata.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
+        Self { region_index, stream_id: StreamId(stream_metadata.id), partitions, max_event_bytes }
     }
 }
 
@@ -158,7 +158,7 @@ impl FailoverRegions {
         self.republish
     }
 
-    /// Returns when to fail over from a region that has stored nothing after `since`, or `None` if there is no other
+    /// Returns the failover deadline for a region that last stored a batch at `since`, or `None` if there is no other
     /// region.
     pub(super) fn failover_deadline(&self, since: Instant) -> Option<Instant> {
         since.checked_add(self.failover_timeout).filter(|_| self.clients.len() > 1)
@@ -201,22 +201,26 @@ impl FailoverRegions {
 
     /// Returns the nearest reachable region.
     async fn nearest_reachable(&self) -> Result<RegionTarget, SdkError> {
-        let started = tokio::time::Instant::now();
-        let mut last = None;
+        let started_at = tokio::time::Instant::now();
+        let mut last_error = None;
         for (region, client) in self.clients.iter().enumerate() {
             let admin = client.admin();
             match tokio::time::timeout(self.failover_timeout, admin.get_stream_to("publish", &self.stream))
                 .await
             {
-                Ok(Ok(stream_row)) => return Ok(RegionTarget::new(region, &stream_row)),
-                Ok(Err(SdkError::Unreachable { last: text, .. })) => last = Some(text),
+                Ok(Ok(stream_metadata)) => return Ok(RegionTarget::new(region, &stream_metadata)),
+                Ok(Err(SdkError::Unreachable { last: text, .. })) => last_error = Some(text),
                 Ok(Err(error)) => return Err(error),
-                Err(_) => last = client.trouble().or(last),
+                Err(_) => last_error = client.trouble().or(last_error),
             }
         }
         let endpoints: Vec<&str> = self.clients.iter().map(Client::endpoints).collect();
-        let last = last.unwrap_or_else(|| "request timed out".to_owned());
-        Err(SdkError::Unreachable { endpoints: endpoints.join(", "), waited: started.elapsed(), last })
+        let last_error = last_error.unwrap_or_else(|| "request timed out".to_owned());
+        Err(SdkError::Unreachable {
+            endpoints: endpoints.join(", "),
+            waited: started_at.elapsed(),
+            last: last_error,
+        })
     }
 }
 
@@ -227,11 +231,11 @@ async fn with_probe_timeout<T>(request: impl Future<Output = Result<T, SdkError>
 /// Returns the first reachable region in `other_regions`, after its partition leaders are known.
 async fn first_reachable(other_regions: &[(usize, Client)], stream: &str) -> Option<RegionTarget> {
     for (region, client) in other_regions {
-        let Some(stream_row) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await
+        let Some(stream_metadata) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await
         else {
             continue;
         };
-        let target = RegionTarget::new(*region, &stream_row);
+        let target = RegionTarget::new(*region, &stream_metadata);
         client.wait_for_discovery(target.stream_id, target.partitions).await;
         return Some(target);
     }

@@ -26,20 +26,21 @@ use tokio::sync::{Notify, Semaphore, TryAcquireError, watch};
 use tokio::task::JoinHandle;
 use tokio::task::coop::consume_budget;
 
-use self::core::{Core, Settings};
+use self::core::{PublisherCore, Settings};
 use self::durability::DurabilityRequirement;
 pub use self::error::{PublishError, Stored};
 pub use self::event::{Ack, Event};
 pub use self::failover::Failover;
 use self::failover::{FailoverRegions, RegionTarget};
 pub use self::receipt::Delivery;
-use self::receipt::{AcceptedEvent, Promise};
+use self::receipt::{AcceptedEvent, BatchPromise};
 use self::wake::Wakers;
 use crate::client::Client;
 use crate::shell;
 use crate::{PublisherOptions, SdkError};
 
-/// Memory charged per event besides its bytes, for its delivery, its waiter and its share of the batch header.
+/// The bookkeeping overhead of one event, counted against the publisher's memory limit. It covers the `Delivery`
+/// future, the waiter and a share of the batch header.
 const EVENT_OVERHEAD_BYTES: usize = 128;
 /// The smallest publisher buffer. It fits an event of 1 MiB and the batch that carries it.
 const MIN_MEMORY_BYTES: usize = 4 * 1024 * 1024;
@@ -79,7 +80,7 @@ pub enum TrySendError {
 }
 
 pub(super) struct Shared {
-    core: Mutex<Core<Promise>>,
+    core: Mutex<PublisherCore<BatchPromise>>,
     /// The client of the region currently published to.
     region_client: watch::Sender<Client>,
     /// One permit per byte that may be unacknowledged.
@@ -103,8 +104,9 @@ impl Publisher {
         stream: &str,
         options: PublisherOptions,
     ) -> Result<Self, PublishError> {
-        let stream_row = client.admin().get_stream_to("publish", stream).await?;
-        Self::start(FailoverRegions::single(client, stream), RegionTarget::new(0, &stream_row), options).await
+        let stream_metadata = client.admin().get_stream_to("publish", stream).await?;
+        Self::start(FailoverRegions::single(client, stream), RegionTarget::new(0, &stream_metadata), options)
+            .await
     }
 
     /// Starts the publisher and its tasks. `stream_info` describes the stream in the initial region.
@@ -136,7 +138,7 @@ impl Publisher {
         let memory_limit_bytes = options.memory_bytes.clamp(MIN_MEMORY_BYTES, u32::MAX as usize);
         let rng = StdRng::from_rng(&mut rand::rng());
         let shared = Arc::new(Shared {
-            core: Mutex::new(Core::new(settings, shell::now(), rng)),
+            core: Mutex::new(PublisherCore::new(settings, shell::now(), rng)),
             region_client: watch::Sender::new(client),
             memory_permits: Semaphore::new(memory_limit_bytes),
             wakers: Wakers::default(),
@@ -248,11 +250,11 @@ impl Publisher {
     ) -> Result<Delivery, PublishError> {
         let now = shell::now();
         let waiter = AcceptedEvent { accepted_at: now, memory_cost_bytes: memory_cost_bytes as usize };
-        let pushed = self.shared.core.lock().push(now, event, partition, waiter)?;
-        if let Some(node) = pushed.wake_node {
-            self.shared.wakers.wake_node(node, pushed.is_blocked);
+        let push_result = self.shared.core.lock().push(now, event, partition, waiter)?;
+        if let Some(node) = push_result.wake_node {
+            self.shared.wakers.wake_node(node, push_result.is_blocked);
         }
-        Ok(pushed.ticket)
+        Ok(push_result.ticket)
     }
 
     /// Waits until every sent event has been acknowledged or has failed.
@@ -261,13 +263,13 @@ impl Publisher {
     /// The error of the first event that failed since the last flush.
     pub async fn flush(&self) -> Result<(), PublishError> {
         loop {
-            let settled = self.shared.outcomes_delivered.notified();
-            tokio::pin!(settled);
-            settled.as_mut().enable();
+            let outcome_signal = self.shared.outcomes_delivered.notified();
+            tokio::pin!(outcome_signal);
+            outcome_signal.as_mut().enable();
             if self.shared.core.lock().pending_events() == 0 {
                 break;
             }
-            settled.await;
+            outcome_signal.await;
         }
         // Deliver the core's latest acknowledgements and errors first, so that the flush reports all failures.
         self.shared.deliver_outcomes(shell::now());

@@ -1,5 +1,5 @@
-//! The outgoing half of a publish connection. It pulls the next request from the core whenever HTTP/2 accepts more
-//! data, and sends the batch's bytes without copying them.
+//! The request body of a publish connection. It pulls the next request from the publisher's state machine whenever
+//! HTTP/2 accepts more data, and sends the batch's bytes without copying them.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -75,19 +75,19 @@ impl Body for RequestBody {
             return Poll::Ready(Some(Ok(Frame::data(batch))));
         }
         // Register the waker before polling the core, so that no wake-up is missed.
-        self.connection.register_outgoing(context.waker());
+        self.connection.register_request_body(context.waker());
         if self.connection.is_ended() {
             return Poll::Ready(None);
         }
         let Some(mut request) = self.next_request() else { return Poll::Pending };
         let batch = std::mem::take(&mut request.batch);
-        let head = encode_frame_head(&request, BATCH_FIELD_NUMBER, batch.len());
+        let message_prefix = encode_frame_head(&request, BATCH_FIELD_NUMBER, batch.len());
         self.pending_batch = Some(batch);
-        Poll::Ready(Some(Ok(Frame::data(head))))
+        Poll::Ready(Some(Ok(Frame::data(message_prefix))))
     }
 }
 
-/// A channel that replaces the generated client's request body, which copies each batch, with `body`.
+/// A gRPC channel that sends `body` in place of the generated client's request body, to avoid copying each batch.
 pub(super) struct ChannelWithBody {
     pub(super) channel: Channel,
     pub(super) body: Option<RequestBody>,

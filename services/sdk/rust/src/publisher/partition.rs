@@ -27,23 +27,24 @@ const RECORD_OVERHEAD_BYTES: usize = 40;
 pub(super) struct Session {
     pub(super) id: ProducerId,
     pub(super) epoch: ProducerEpoch,
-    /// Numbers this publisher's sessions from 1. A partition uses each session at most once, because its sequences
-    /// start at 0.
+    /// A counter of this publisher's producer sessions, starting at 1. A partition uses each session at most once,
+    /// because its sequence numbers always start at 0.
     pub(super) generation: u64,
 }
 
 /// A batch that has no sequence number yet.
 struct PendingBatch<W> {
     builder: BatchBuilder,
-    keyed_runs: KeyedRuns,
+    keyed_event_ranges: KeyedEventRanges,
     waiters: W,
 }
 
-/// The events of a batch that were partitioned by key, stored as the alternating start and end indexes of runs.
+/// The events of a batch that were partitioned by key, stored as the alternating start and end indexes of contiguous
+/// ranges.
 #[derive(Debug, Default)]
-pub(super) struct KeyedRuns(Vec<u32>);
+pub(super) struct KeyedEventRanges(Vec<u32>);
 
-impl KeyedRuns {
+impl KeyedEventRanges {
     fn add(&mut self, index: u32, by_key: bool) {
         if by_key != (self.0.len() % 2 == 1) {
             self.0.push(index);
@@ -67,8 +68,8 @@ pub(super) enum BatchState {
     Sent { was_oldest: bool },
     /// Acknowledged, but still queued behind an unacknowledged batch.
     Acked,
-    /// Neither this batch nor later ones are stored, and they never will be under these sequences, for example after a
-    /// partition increase.
+    /// This batch and all later ones are certainly not stored, and the server will never accept their sequence numbers.
+    /// This happens after a partition increase, for example.
     NotStored,
 }
 
@@ -77,7 +78,7 @@ pub(super) struct SequencedBatch<W> {
     pub(super) sequence: Sequence,
     pub(super) event_count: u32,
     pub(super) bytes: Bytes,
-    keyed_runs: KeyedRuns,
+    keyed_event_ranges: KeyedEventRanges,
     /// The callers that wait for the batch's events, or `None` once the batch is acknowledged.
     waiters: Option<W>,
     pub(super) state: BatchState,
@@ -98,7 +99,7 @@ pub(super) struct OutgoingBatch {
 /// A batch that is not stored, and whose events may need to be repartitioned.
 pub(super) struct ReclaimedBatch<W> {
     pub(super) batch: Bytes,
-    pub(super) keyed_runs: KeyedRuns,
+    pub(super) keyed_event_ranges: KeyedEventRanges,
     pub(super) waiters: W,
 }
 
@@ -130,7 +131,8 @@ pub(super) struct Partition<W> {
     in_flight_node: Option<NodeIndex>,
     /// When `target_node` began to differ from `in_flight_node`.
     target_changed_at: Option<Instant>,
-    /// The start time and count of consecutive sequence errors that no earlier batch explains.
+    /// When the current series of sequence errors began, and its length. Errors caused by the rejection of an earlier
+    /// batch do not count.
     sequence_errors: Option<(Instant, u32)>,
     /// Sending resumes after this time, once all outstanding requests have a response.
     paused_until: Option<Instant>,
@@ -168,9 +170,10 @@ impl<W: Waiters> Partition<W> {
 
     /// Returns whether `event` would exceed the size limit of the open batch.
     pub(super) fn would_overflow(&self, event: &Event) -> bool {
-        let overhead = RECORD_OVERHEAD_BYTES + 10 * event.headers.len();
-        self.open_batch.as_ref().is_some_and(|open| {
-            !open.builder.is_empty() && open.builder.bytes() + event.bytes() + overhead > self.max_batch_bytes
+        let overhead_bytes = RECORD_OVERHEAD_BYTES + 10 * event.headers.len();
+        self.open_batch.as_ref().is_some_and(|open_batch| {
+            !open_batch.builder.is_empty()
+                && open_batch.builder.bytes() + event.bytes() + overhead_bytes > self.max_batch_bytes
         })
     }
 
@@ -187,21 +190,23 @@ impl<W: Waiters> Partition<W> {
         }
         let limits = Limits { event_bytes: self.max_event_bytes, ..Limits::DEFAULT };
         loop {
-            let open = self.open_batch.get_or_insert_with(|| PendingBatch {
+            let open_batch = self.open_batch.get_or_insert_with(|| PendingBatch {
                 builder: BatchBuilder::new(self.codec).with_limits(limits),
-                keyed_runs: KeyedRuns::default(),
+                keyed_event_ranges: KeyedEventRanges::default(),
                 waiters: W::default(),
             });
-            let threshold = pool.min_pooled_batch_bytes();
-            if open.builder.bytes() < threshold && open.builder.bytes() + event.bytes() >= threshold {
-                open.builder.move_into(pool.take());
+            let pool_threshold_bytes = pool.min_pooled_batch_bytes();
+            if open_batch.builder.bytes() < pool_threshold_bytes
+                && open_batch.builder.bytes() + event.bytes() >= pool_threshold_bytes
+            {
+                open_batch.builder.move_into(pool.take());
             }
-            match open.builder.push(event) {
+            match open_batch.builder.push(event) {
                 Ok(()) => {
-                    open.keyed_runs.add(open.builder.events() - 1, by_key);
-                    return Ok(open.waiters.add(waiter));
+                    open_batch.keyed_event_ranges.add(open_batch.builder.event_count() - 1, by_key);
+                    return Ok(open_batch.waiters.add(waiter));
                 }
-                Err(error) if error.is_full() && !open.builder.is_empty() => self.close(),
+                Err(error) if error.is_full() && !open_batch.builder.is_empty() => self.close(),
                 Err(error) => return Err(error),
             }
         }
@@ -209,13 +214,13 @@ impl<W: Waiters> Partition<W> {
 
     /// Closes the open batch, unless it is empty.
     pub(super) fn close(&mut self) {
-        self.closed_batches.extend(self.open_batch.take_if(|open| !open.builder.is_empty()));
+        self.closed_batches.extend(self.open_batch.take_if(|open_batch| !open_batch.builder.is_empty()));
     }
 
     /// Returns whether any batch still needs a sequence number.
     pub(super) fn has_unsequenced(&self) -> bool {
         !self.closed_batches.is_empty()
-            || self.open_batch.as_ref().is_some_and(|open| !open.builder.is_empty())
+            || self.open_batch.as_ref().is_some_and(|open_batch| !open_batch.builder.is_empty())
     }
 
     /// Returns whether any batch is queued or unacknowledged.
@@ -267,8 +272,8 @@ impl<W: Waiters> Partition<W> {
     /// Sets the target node. Sending to it starts once no request is outstanding at the previous node.
     pub(super) fn set_target(&mut self, now: Instant, target: NodeIndex) {
         self.target_node = target;
-        let is_moving = self.in_flight_node.is_some_and(|at| at != target);
-        self.target_changed_at = if is_moving { self.target_changed_at.or(Some(now)) } else { None };
+        let is_changing_node = self.in_flight_node.is_some_and(|at| at != target);
+        self.target_changed_at = if is_changing_node { self.target_changed_at.or(Some(now)) } else { None };
     }
 
     /// Returns when the partition began to wait for responses from its previous target.
@@ -316,13 +321,13 @@ impl<W: Waiters> Partition<W> {
     }
 
     /// Ends the retry backoff if it has elapsed and no request is outstanding.
-    pub(super) fn on_time(&mut self, now: Instant) {
+    pub(super) fn clear_elapsed_backoff(&mut self, now: Instant) {
         self.paused_until =
             self.paused_until.filter(|pause_end| self.outstanding_requests > 0 || now < *pause_end);
     }
 
     /// Returns when the retry backoff ends, if nothing else prevents sending.
-    pub(super) fn wakes_at(&self) -> Option<Instant> {
+    pub(super) fn backoff_ends_at(&self) -> Option<Instant> {
         self.paused_until.filter(|_| self.outstanding_requests == 0 && self.has_work())
     }
 
@@ -346,7 +351,7 @@ impl<W: Waiters> Partition<W> {
         let was_oldest =
             self.sequenced_batches.iter().take(index).all(|batch| batch.state == BatchState::Acked);
         let batch = &mut self.sequenced_batches[index];
-        let by_key = batch.keyed_runs.has_any();
+        let by_key = batch.keyed_event_ranges.has_any();
         batch.state = BatchState::Sent { was_oldest };
         batch.attempts += 1;
         self.outstanding_requests += 1;
@@ -370,10 +375,11 @@ impl<W: Waiters> Partition<W> {
         if self.closed_batches.is_empty() {
             self.close();
         }
-        let Some(PendingBatch { builder, keyed_runs, waiters }) = self.closed_batches.pop_front() else {
+        let Some(PendingBatch { builder, keyed_event_ranges, waiters }) = self.closed_batches.pop_front()
+        else {
             return Ok(());
         };
-        let (event_count, sequence) = (builder.events(), self.next_sequence);
+        let (event_count, sequence) = (builder.event_count(), self.next_sequence);
         let producer = Producer { id: session.id, epoch: session.epoch, sequence };
         let bytes = match builder.with_producer(producer).build() {
             Ok(bytes) => bytes,
@@ -386,7 +392,7 @@ impl<W: Waiters> Partition<W> {
             sequence,
             event_count,
             bytes,
-            keyed_runs,
+            keyed_event_ranges,
             waiters,
             state,
             attempts,
@@ -432,8 +438,8 @@ impl<W: Waiters> Partition<W> {
 
     /// Prepares for failover to another region. No request may be outstanding.
     ///
-    /// Batches that no attempt can have stored are marked as `NotStored`. So are the others if `republish` is set;
-    /// otherwise they are given up and returned to the caller.
+    /// Batches that are certainly not stored are marked `NotStored`, to be resent. Batches that may be stored are
+    /// marked too if `republish` is set, and are otherwise returned for the caller to fail.
     pub(super) fn leave_region(&mut self, republish: bool) -> Vec<DroppedBatch<W>> {
         (self.session, self.paused_until, self.sequence_errors, self.consecutive_rejections) =
             (None, None, None, 0);
@@ -475,7 +481,8 @@ impl<W: Waiters> Partition<W> {
         }
     }
 
-    /// Sends no new batch until the sent ones have a response and the rest are [reclaimed](Partition::reclaim).
+    /// Stops sending new batches until all sent batches have a response and the unstored ones are
+    /// [reclaimed](Partition::reclaim).
     pub(super) fn start_draining(&mut self) {
         self.is_draining = true;
     }
@@ -496,25 +503,27 @@ impl<W: Waiters> Partition<W> {
         later_batches.for_each(|batch| batch.state = BatchState::NotStored);
     }
 
-    /// Removes and returns all unstored batches in order, and resumes sending. If any was sequenced, the session ends,
-    /// so that its in-flight requests cannot be appended.
+    /// Removes and returns all unstored batches in order, and resumes sending. If one of them has a sequence number,
+    /// the producer session ends, so that requests still in flight cannot be appended.
     pub(super) fn reclaim(&mut self) -> Vec<ReclaimedBatch<W>> {
         self.close();
         (self.is_stream_gone, self.is_draining) = (false, false);
-        let mut reclaimed = Vec::new();
+        let mut reclaimed_batches = Vec::new();
         for batch in self.sequenced_batches.drain(..).filter(|batch| batch.state == BatchState::NotStored) {
             self.session = None;
-            let SequencedBatch { bytes, keyed_runs, waiters: Some(waiters), .. } = batch else { continue };
-            reclaimed.push(ReclaimedBatch { batch: bytes, keyed_runs, waiters });
+            let SequencedBatch { bytes, keyed_event_ranges, waiters: Some(waiters), .. } = batch else {
+                continue;
+            };
+            reclaimed_batches.push(ReclaimedBatch { batch: bytes, keyed_event_ranges, waiters });
         }
-        for PendingBatch { builder, keyed_runs, waiters } in self.closed_batches.drain(..) {
+        for PendingBatch { builder, keyed_event_ranges, waiters } in self.closed_batches.drain(..) {
             // Skip compression, because the batch is decoded again immediately.
             match builder.with_codec(Codec::None).build() {
-                Ok(batch) => reclaimed.push(ReclaimedBatch { batch, keyed_runs, waiters }),
+                Ok(batch) => reclaimed_batches.push(ReclaimedBatch { batch, keyed_event_ranges, waiters }),
                 Err(error) => unreachable!("a closed batch is non-empty and has no producer: {error}"),
             }
         }
-        reclaimed
+        reclaimed_batches
     }
 
     /// Marks a batch as permanently rejected.
@@ -547,19 +556,19 @@ impl<W: Waiters> Partition<W> {
         self.session = None;
         self.sequence_errors = None;
         self.schedule_resend(now);
-        let window = self.sequenced_batches.drain(..).filter_map(|batch| {
+        let dropped_sequenced = self.sequenced_batches.drain(..).filter_map(|batch| {
             Some(DroppedBatch {
                 waiters: batch.waiters?,
                 event_count: batch.event_count,
                 attempts: batch.attempts,
             })
         });
-        let closed = self.closed_batches.drain(..).map(|batch| DroppedBatch {
-            event_count: batch.builder.events(),
+        let dropped_unsequenced = self.closed_batches.drain(..).map(|batch| DroppedBatch {
+            event_count: batch.builder.event_count(),
             waiters: batch.waiters,
             attempts: 0,
         });
-        window.chain(closed).collect()
+        dropped_sequenced.chain(dropped_unsequenced).collect()
     }
 }
 

@@ -27,7 +27,8 @@ pub(super) trait Waiters: Default {
     /// Returns an entry for each event, to register the events with other batches.
     fn entries(&self, now: Instant) -> Vec<Self::Entry>;
 
-    /// Redirects each event's waiter to its ticket in the batch that the event moved to.
+    /// Points each waiting caller at the batch to which its event was moved. `tickets` has the new handle of each
+    /// event.
     fn redirect(self, tickets: Vec<Self::Ticket>);
 }
 
@@ -40,26 +41,26 @@ pub(super) struct AcceptedEvent {
 }
 
 #[derive(Debug)]
-struct Outcome {
+struct SettledBatch {
     settled_at: Instant,
     result: Result<BatchPosition, PublishError>,
 }
 
 #[derive(Debug)]
 enum Resolution {
-    Final(Outcome),
+    Final(SettledBatch),
     /// The events moved to other batches, whose receipts hold their outcomes.
     Redirected(Vec<Delivery>),
 }
 
 #[derive(Debug, Default)]
-struct Receipt {
+struct BatchReceipt {
     resolution: OnceLock<Resolution>,
     /// The wakers of the tasks that wait for this batch, one for each `Delivery` that was polled.
     wakers: Mutex<Vec<Waker>>,
 }
 
-impl Receipt {
+impl BatchReceipt {
     fn settle(&self, resolution: Resolution) {
         if self.resolution.set(resolution).is_ok() {
             // A delivery that locks `wakers` after this point sees the outcome instead of registering.
@@ -69,23 +70,24 @@ impl Receipt {
     }
 }
 
-/// The publisher's side of a receipt. Dropping it unsettled fails the events with `PublishError::Closed`.
+/// The handle through which the publisher sets a batch's outcome. Dropping it without an outcome fails the events with
+/// `PublishError::Closed`.
 #[derive(Debug, Default)]
-pub(super) struct Promise {
-    receipt: Arc<Receipt>,
+pub(super) struct BatchPromise {
+    receipt: Arc<BatchReceipt>,
     event_count: u32,
     memory_cost_bytes: usize,
 }
 
-impl Promise {
+impl BatchPromise {
     /// Sets the outcome of the events, and returns the bytes of memory to release.
     pub(super) fn settle(self, settled_at: Instant, result: Result<BatchPosition, PublishError>) -> usize {
-        self.receipt.settle(Resolution::Final(Outcome { settled_at, result }));
+        self.receipt.settle(Resolution::Final(SettledBatch { settled_at, result }));
         self.memory_cost_bytes
     }
 }
 
-impl Waiters for Promise {
+impl Waiters for BatchPromise {
     type Entry = AcceptedEvent;
     type Ticket = Delivery;
 
@@ -104,11 +106,11 @@ impl Waiters for Promise {
     fn entries(&self, now: Instant) -> Vec<AcceptedEvent> {
         let events = self.event_count.max(1) as usize;
         // Split the batch's memory cost evenly among its events, and charge the remainder to the first.
-        let cost = |index| {
+        let memory_cost_of = |index| {
             self.memory_cost_bytes / events + if index == 0 { self.memory_cost_bytes % events } else { 0 }
         };
         (0..self.event_count)
-            .map(|index| AcceptedEvent { accepted_at: now, memory_cost_bytes: cost(index) })
+            .map(|index| AcceptedEvent { accepted_at: now, memory_cost_bytes: memory_cost_of(index) })
             .collect()
     }
 
@@ -117,10 +119,10 @@ impl Waiters for Promise {
     }
 }
 
-impl Drop for Promise {
+impl Drop for BatchPromise {
     fn drop(&mut self) {
         if self.receipt.resolution.get().is_none() {
-            let outcome = Outcome { settled_at: shell::now(), result: Err(PublishError::Closed) };
+            let outcome = SettledBatch { settled_at: shell::now(), result: Err(PublishError::Closed) };
             self.receipt.settle(Resolution::Final(outcome));
         }
     }
@@ -129,7 +131,7 @@ impl Drop for Promise {
 /// A future that resolves to an event's acknowledgement. Dropping it does not cancel the event.
 #[derive(Debug)]
 pub struct Delivery {
-    receipt: Arc<Receipt>,
+    receipt: Arc<BatchReceipt>,
     accepted_at: Instant,
     /// The event's index in its batch.
     index: u32,
@@ -201,7 +203,7 @@ impl Delivery {
         }
     }
 
-    fn ack(&self, outcome: &Outcome) -> Result<Ack, PublishError> {
+    fn ack(&self, outcome: &SettledBatch) -> Result<Ack, PublishError> {
         outcome.result.as_ref().map_err(PublishError::clone).map(|position| Ack {
             lane: position.lane,
             offset: position.first_offset.plus(u64::from(self.index)),
@@ -250,8 +252,8 @@ mod tests {
         Pin::new(delivery).poll(&mut Context::from_waker(&waker))
     }
 
-    fn promise(events: usize) -> (Promise, Vec<Delivery>, Instant) {
-        let (mut promise, accepted_at) = (Promise::default(), Instant::now());
+    fn promise(events: usize) -> (BatchPromise, Vec<Delivery>, Instant) {
+        let (mut promise, accepted_at) = (BatchPromise::default(), Instant::now());
         let deliveries =
             (0..events).map(|_| promise.add(AcceptedEvent { accepted_at, memory_cost_bytes: 100 })).collect();
         (promise, deliveries, accepted_at)
@@ -260,29 +262,29 @@ mod tests {
     #[test]
     fn acks_each_event_with_its_offset_and_wakes_each_waiter_once() {
         let (promise, mut deliveries, accepted_at) = promise(4);
-        let counters: Vec<Arc<WakeCounter>> = (0..4).map(|_| Arc::default()).collect();
+        let wake_counters: Vec<Arc<WakeCounter>> = (0..4).map(|_| Arc::default()).collect();
         // The first delivery is polled by two tasks in turn, the second twice, and the third only after settling. The
         // last is dropped.
         let replaced_waker = Arc::new(WakeCounter::default());
         assert!(poll(&mut deliveries[0], &replaced_waker).is_pending());
-        assert!(poll(&mut deliveries[0], &counters[0]).is_pending());
-        assert!(poll(&mut deliveries[1], &counters[1]).is_pending());
-        assert!(poll(&mut deliveries[1], &counters[1]).is_pending());
-        assert!(poll(&mut deliveries[3], &counters[3]).is_pending());
+        assert!(poll(&mut deliveries[0], &wake_counters[0]).is_pending());
+        assert!(poll(&mut deliveries[1], &wake_counters[1]).is_pending());
+        assert!(poll(&mut deliveries[1], &wake_counters[1]).is_pending());
+        assert!(poll(&mut deliveries[3], &wake_counters[3]).is_pending());
         deliveries.pop();
         assert_eq!(promise.settle(accepted_at + Duration::from_millis(7), Ok(batch_position())), 400);
         let wake_count = |counter: &Arc<WakeCounter>| counter.0.load(Ordering::Relaxed);
         assert_eq!(
-            (wake_count(&replaced_waker), wake_count(&counters[0]), wake_count(&counters[1])),
+            (wake_count(&replaced_waker), wake_count(&wake_counters[0]), wake_count(&wake_counters[1])),
             (0, 1, 1)
         );
         for (index, delivery) in deliveries.iter_mut().enumerate() {
-            let Poll::Ready(Ok(ack)) = poll(delivery, &counters[2]) else {
+            let Poll::Ready(Ok(ack)) = poll(delivery, &wake_counters[2]) else {
                 panic!("the delivery should be acknowledged")
             };
             assert_eq!((ack.offset, ack.latency), (Offset(10 + index as u64), Duration::from_millis(7)));
         }
-        assert_eq!((wake_count(&counters[2]), deliveries[2].missing_regions()), (0, 1));
+        assert_eq!((wake_count(&wake_counters[2]), deliveries[2].missing_regions()), (0, 1));
     }
 
     #[test]
@@ -305,10 +307,10 @@ mod tests {
     #[test]
     fn deliveries_follow_events_to_their_new_batches() {
         let (original_promise, mut deliveries, accepted_at) = promise(3);
-        let counters: Vec<Arc<WakeCounter>> = (0..3).map(|_| Arc::default()).collect();
-        assert!(poll(&mut deliveries[0], &counters[0]).is_pending());
-        assert!(poll(&mut deliveries[1], &counters[1]).is_pending());
-        let (mut acked_promise, mut failed_promise) = (Promise::default(), Promise::default());
+        let wake_counters: Vec<Arc<WakeCounter>> = (0..3).map(|_| Arc::default()).collect();
+        assert!(poll(&mut deliveries[0], &wake_counters[0]).is_pending());
+        assert!(poll(&mut deliveries[1], &wake_counters[1]).is_pending());
+        let (mut acked_promise, mut failed_promise) = (BatchPromise::default(), BatchPromise::default());
         acked_promise.add(AcceptedEvent { accepted_at, memory_cost_bytes: 7 });
         let entries = original_promise.entries(accepted_at + Duration::from_secs(1));
         let mut tickets = Vec::new();
@@ -317,20 +319,20 @@ mod tests {
         }
         original_promise.redirect(tickets);
         let wake_count =
-            || counters.iter().map(|counter| counter.0.load(Ordering::Relaxed)).collect::<Vec<_>>();
+            || wake_counters.iter().map(|counter| counter.0.load(Ordering::Relaxed)).collect::<Vec<_>>();
         assert_eq!(wake_count(), [1, 1, 0]);
-        for (delivery, counter) in deliveries.iter_mut().zip(&counters) {
+        for (delivery, counter) in deliveries.iter_mut().zip(&wake_counters) {
             assert!(poll(delivery, counter).is_pending());
         }
         let settled_at = accepted_at + Duration::from_secs(2);
-        let costs = (
+        let released_bytes = (
             acked_promise.settle(settled_at, Ok(batch_position())),
             failed_promise.settle(settled_at, Err(PublishError::Closed)),
         );
-        assert_eq!(costs, (207, 100), "the publisher gets back what they took");
+        assert_eq!(released_bytes, (207, 100), "the publisher gets back what they took");
         assert_eq!(wake_count(), [2, 2, 1]);
         assert_eq!((deliveries[0].missing_regions(), deliveries[1].missing_regions()), (1, 0));
-        let mut outcome = |index: usize| match poll(&mut deliveries[index], &counters[index]) {
+        let mut outcome = |index: usize| match poll(&mut deliveries[index], &wake_counters[index]) {
             Poll::Ready(result) => result.map(|ack| (ack.offset, ack.latency)),
             Poll::Pending => panic!("the delivery should be ready"),
         };
@@ -343,10 +345,10 @@ mod tests {
     fn concurrent_settle_never_loses_a_wakeup() {
         for _ in 0..300 {
             let (promise, mut deliveries, accepted_at) = promise(64);
-            let settler = std::thread::spawn(move || promise.settle(accepted_at, Ok(batch_position())));
+            let settle_thread = std::thread::spawn(move || promise.settle(accepted_at, Ok(batch_position())));
             let acks = futures::executor::block_on(futures::future::join_all(&mut deliveries));
             assert!(acks.iter().all(Result::is_ok));
-            assert_eq!(settler.join().unwrap(), 6400);
+            assert_eq!(settle_thread.join().unwrap(), 6400);
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tonic::{Response, Status};
 
 use super::Shared;
-use super::core::LEADER_PROBE_AFTER;
+use super::core::SLOW_RESPONSE_THRESHOLD;
 use super::error::{PublishError, Stored};
 use super::failover::{FailoverRegions, ProbeResult, RegionTarget};
 use super::outgoing::{ChannelWithBody, RequestBody};
@@ -58,20 +58,21 @@ pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
                     continue;
                 }
                 _ => {
-                    let text = format!("invalid producer id {} or epoch {}", session.id, session.epoch);
-                    return shared.fail(PublishError::Protocol(text));
+                    let error_message =
+                        format!("invalid producer id {} or epoch {}", session.id, session.epoch);
+                    return shared.fail(PublishError::Protocol(error_message));
                 }
             },
             Err(failed) => failed,
         };
         match fault {
-            Fault::Retry { retry_after, ref text, .. } => {
+            Fault::Retry { retry_after, description: ref error_message, .. } => {
                 if let Some(auth_error) = client.fatal_connect_error() {
                     return shared.fail(auth_error.into());
                 }
                 tracing::debug!(
                     endpoints = client.endpoints(),
-                    fault = text,
+                    fault = error_message,
                     "failed to start a producer session, retrying"
                 );
                 shared.core.lock().on_transient_error(node, &fault);
@@ -87,9 +88,9 @@ pub(super) async fn refresh_partition_count(shared: Arc<Shared>, client: Client,
     loop {
         shared.refresh_needed.notified().await;
         match client.admin().get_stream(&stream).await {
-            Ok(stream_row) => {
-                let count = stream_row.settings.map_or(0, |settings| settings.partitions);
-                shared.core.lock().on_stream_metadata(shell::now(), StreamId(stream_row.id), count);
+            Ok(stream_metadata) => {
+                let count = stream_metadata.settings.map_or(0, |settings| settings.partitions);
+                shared.core.lock().on_stream_metadata(shell::now(), StreamId(stream_metadata.id), count);
                 shared.wakers.wake_all();
             }
             Err(error) => tracing::debug!(%error, stream, "failed to refresh the partition count"),
@@ -169,9 +170,11 @@ async fn send_in_region(
                 let is_out_of_service = shared.core.lock().is_out_of_service();
                 probe = Some(regions.probe(!is_out_of_service));
             } else {
-                // Set the timer even if nothing is pending, so that sending the next event need not wake this task.
-                let since = shared.core.lock().unserved_since().unwrap_or(now);
-                next_check_at = next_check_at.into_iter().chain(regions.failover_deadline(since)).min();
+                // Set the failover timer even if no event is pending. Sending the next event then need not wake this
+                // task.
+                let unserved_since = shared.core.lock().unserved_since().unwrap_or(now);
+                next_check_at =
+                    next_check_at.into_iter().chain(regions.failover_deadline(unserved_since)).min();
             }
         }
         for node in nodes_to_connect {
@@ -218,13 +221,13 @@ async fn run_connection(
     node: NodeIndex,
     connection: Arc<ConnectionWaker>,
 ) -> ClosedConnection {
-    // Marks the connection as closed before the core is notified.
+    // This guard marks the connection as closed before the publisher's state machine is told of the disconnect.
     let _close_guard = EndOnDrop(Arc::clone(&connection));
     // Take the first request before connecting, so that the response timeout also covers a hung connect.
     let first_request = shared.core.lock().next_request(shell::now(), node);
     let body = Some(RequestBody::new(Arc::clone(&shared), Arc::clone(&connection), node, first_request));
     let channel = client.dedicated_channel(node);
-    let credentials = channel.authorization();
+    let auth_header = channel.authorization();
     let mut service = events_with_service(ChannelWithBody { channel, body });
     let responses = futures::stream::once(async move {
         service.publish_batches(futures::stream::empty()).await.map(Response::into_inner)
@@ -238,8 +241,8 @@ async fn run_connection(
             break CloseReason::PublisherStopped;
         }
         let now = shell::now();
-        if !timer.fires_by(now + LEADER_PROBE_AFTER) {
-            // Clear the flag before querying the core, so that a concurrent send wakes this task.
+        if !timer.fires_by(now + SLOW_RESPONSE_THRESHOLD) {
+            // Clear `timer_armed` before reading the publisher's state, so that a concurrent send wakes this task.
             connection.set_timer_armed(false);
         }
         let (can_send, is_unresponsive, deadline, is_unneeded) = {
@@ -248,7 +251,7 @@ async fn run_connection(
                 core.can_send(now, node),
                 core.is_timed_out(now, node),
                 core.response_deadline(node).into_iter().chain(core.next_deadline()).min(),
-                core.is_unneeded(node),
+                core.is_connection_unneeded(node),
             )
         };
         if is_unresponsive {
@@ -258,9 +261,9 @@ async fn run_connection(
             break CloseReason::Unneeded;
         }
         timer.schedule(deadline);
-        connection.set_timer_armed(timer.fires_by(now + LEADER_PROBE_AFTER));
+        connection.set_timer_armed(timer.fires_by(now + SLOW_RESPONSE_THRESHOLD));
         if can_send {
-            connection.wake_outgoing();
+            connection.wake_request_body();
         }
         tokio::select! {
             response = responses.next() => match apply_responses(&shared, response, responses.as_mut()) {
@@ -271,7 +274,7 @@ async fn run_connection(
                     }
                 }
                 Err(fault) => {
-                    break CloseReason::Broken(fault.map(|fault| client.retry_if_key_rotated(fault, credentials.as_ref())));
+                    break CloseReason::Broken(fault.map(|fault| client.retry_if_key_rotated(fault, auth_header.as_ref())));
                 }
             },
             () = connection.wait_for_wake() => {}

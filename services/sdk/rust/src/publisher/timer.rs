@@ -54,15 +54,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn fires_once_at_earliest_deadline() {
-        let started = tokio::time::Instant::now();
-        let after = |ms| Some((started + Duration::from_millis(ms)).into_std());
+        let started_at = tokio::time::Instant::now();
+        let deadline_after_ms = |ms| Some((started_at + Duration::from_millis(ms)).into_std());
         let mut timer = Timer::new();
-        timer.schedule(after(50));
-        timer.schedule(after(900));
-        timer.schedule(after(20));
+        timer.schedule(deadline_after_ms(50));
+        timer.schedule(deadline_after_ms(900));
+        timer.schedule(deadline_after_ms(20));
         timer.schedule(None);
         timer.fired().await;
-        assert_eq!(started.elapsed().as_millis(), 20);
+        assert_eq!(started_at.elapsed().as_millis(), 20);
         assert!(!timer.fires_by(Instant::now() + Duration::from_secs(9)));
         let second_wait = tokio::time::timeout(Duration::from_secs(5), timer.fired()).await;
         assert!(second_wait.is_err());

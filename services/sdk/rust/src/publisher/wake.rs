@@ -12,12 +12,12 @@ use tokio::sync::Notify;
 
 use crate::client::NodeIndex;
 
-/// Wakes the two halves of a connection. The task applies responses and checks timeouts. The outgoing half pulls
-/// requests from the core directly, so that no event waits for the task.
+/// Wakes a connection's task and its HTTP/2 request body. The task applies responses and checks timeouts. The request
+/// body pulls requests directly from the publisher's state machine, so that no event waits for the task.
 #[derive(Default)]
 pub(super) struct ConnectionWaker {
     task_notify: Notify,
-    outgoing_waker: AtomicWaker,
+    request_body_waker: AtomicWaker,
     /// Set once the request body has started to pull requests. Until then, the connection's task takes the first
     /// request.
     is_streaming: AtomicBool,
@@ -36,14 +36,14 @@ impl ConnectionWaker {
         self.task_notify.notify_one();
     }
 
-    /// Wakes the outgoing half to check for a request to send.
-    pub(super) fn wake_outgoing(&self) {
-        self.outgoing_waker.wake();
+    /// Wakes the connection's request body, so that it checks for a request to send.
+    pub(super) fn wake_request_body(&self) {
+        self.request_body_waker.wake();
     }
 
-    /// Registers the waker of the outgoing half, and marks that half as started.
-    pub(super) fn register_outgoing(&self, waker: &Waker) {
-        self.outgoing_waker.register(waker);
+    /// Registers the waker of the connection's request body, and records that the body has started streaming.
+    pub(super) fn register_request_body(&self, waker: &Waker) {
+        self.request_body_waker.register(waker);
         self.is_streaming.store(true, Ordering::SeqCst);
     }
 
@@ -60,16 +60,17 @@ impl ConnectionWaker {
         self.timer_armed.load(Ordering::SeqCst)
     }
 
-    /// Stops the outgoing half from taking requests. Call this before notifying the core of the disconnect, or a
-    /// request taken afterwards would count towards the next connection.
+    /// Stops the connection's request body from taking more requests. Call this before reporting the disconnect to the
+    /// publisher's state machine, or a request taken afterwards would count towards the next connection.
     pub(super) fn end(&self) {
         self.is_ended.store(true, Ordering::SeqCst);
-        self.outgoing_waker.wake();
+        self.request_body_waker.wake();
     }
 
     /// Ends the connection, and returns whether anything may have been sent on it.
     fn close(&self) -> bool {
-        // The order matters: an outgoing half that starts after this sees that the connection has ended.
+        // End the connection before reading `is_streaming`, so that a request body that starts in between sends
+        // nothing.
         self.end();
         self.is_streaming()
     }
@@ -79,7 +80,7 @@ impl ConnectionWaker {
     }
 
     fn wake(&self, is_delayed: bool) {
-        self.outgoing_waker.wake();
+        self.request_body_waker.wake();
         if is_delayed || !self.is_streaming() {
             self.task_notify.notify_one();
         }
@@ -142,7 +143,7 @@ impl Wakers {
     pub(super) fn wake_all(&self) {
         self.connector_notify.notify_one();
         for connection in self.connections.read().values() {
-            connection.wake_outgoing();
+            connection.wake_request_body();
             connection.wake_task();
         }
     }

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::v1::{GiveBack, Settlement};
 
-/// The maximum number of events or settlements in one call.
+/// The maximum number of events to receive, or of leases to settle (ack, nack or extend), in one call.
 const MAX_EVENTS_PER_CALL: usize = 1000;
-/// The shortest lease extension that a queue accepts. The lower bound is needed because a one-second lease arrives with
-/// slightly less time left.
+/// The shortest lease extension that a queue accepts. Extensions are rounded up to this, because a one-second lease
+/// reaches the worker with slightly less than a second left.
 const MIN_LEASE_DURATION: Duration = Duration::from_secs(1);
 const MAX_LEASE_DURATION: Duration = Duration::from_secs(12 * 3600);
 /// The delay before retrying a call that failed on every node.
@@ -114,7 +114,7 @@ struct PendingSettlement {
 
 /// The state of a worker: its leased events in arrival order, and its pending calls.
 #[derive(Debug)]
-pub(super) struct Core<E> {
+pub(super) struct WorkerCore<E> {
     limits: WorkerLimits,
     leases: BTreeMap<u64, ActiveLease<E>>,
     /// The id assigned to the most recently received event.
@@ -129,7 +129,7 @@ pub(super) struct Core<E> {
     stopped_at: Option<Instant>,
 }
 
-impl<E> Core<E> {
+impl<E> WorkerCore<E> {
     pub(super) fn new(limits: WorkerLimits, now: Instant) -> Self {
         Self {
             limits,
@@ -175,14 +175,14 @@ impl<E> Core<E> {
             self.start_handlers(now, &mut effects);
         }
         self.extend_leases(now);
-        let capacity = self.free_capacity();
-        if capacity > 0 && !self.is_receiving && now >= self.next_receive_at {
+        let free_capacity = self.free_capacity();
+        if free_capacity > 0 && !self.is_receiving && now >= self.next_receive_at {
             self.is_receiving = true;
-            effects.push(Effect::Receive { max_events: capacity });
+            effects.push(Effect::Receive { max_events: free_capacity });
         }
         if self.can_settle() && now >= self.next_settle_at {
-            let count = self.queued_settlements.len().min(MAX_EVENTS_PER_CALL);
-            self.in_flight_settlements = self.queued_settlements.drain(..count).collect();
+            let settlement_count = self.queued_settlements.len().min(MAX_EVENTS_PER_CALL);
+            self.in_flight_settlements = self.queued_settlements.drain(..settlement_count).collect();
             self.settle_sent_at = now;
             effects.push(Effect::Settle(
                 self.in_flight_settlements.iter().map(|pending| pending.settlement.clone()).collect(),
@@ -195,12 +195,12 @@ impl<E> Core<E> {
     pub(super) fn next_deadline(&self, now: Instant) -> Instant {
         let receive_at = (self.free_capacity() > 0 && !self.is_receiving).then_some(self.next_receive_at);
         let settle_at = self.can_settle().then_some(self.next_settle_at);
-        let grace_end = self.stopped_at.map(|at| at + STOP_GRACE_PERIOD).filter(|at| *at > now);
+        let stop_grace_deadline = self.stopped_at.map(|at| at + STOP_GRACE_PERIOD).filter(|at| *at > now);
         let lease_deadlines = self.leases.values().flat_map(|lease_deadlines| {
-            let extend = (!lease_deadlines.is_extending).then(|| lease_deadlines.extend_at());
-            [extend, lease_deadlines.handler_deadline]
+            let extend_at = (!lease_deadlines.is_extending).then(|| lease_deadlines.extend_at());
+            [extend_at, lease_deadlines.handler_deadline]
         });
-        let deadlines = lease_deadlines.chain([receive_at, settle_at, grace_end]).flatten();
+        let deadlines = lease_deadlines.chain([receive_at, settle_at, stop_grace_deadline]).flatten();
         deadlines.min().unwrap_or(now + IDLE_INTERVAL)
     }
 
@@ -215,11 +215,11 @@ impl<E> Core<E> {
 
     /// Returns how many more events the worker can lease now.
     fn free_capacity(&self) -> usize {
-        let limit = self.limits.concurrency.saturating_add(self.limits.prefetch);
+        let max_leases = self.limits.concurrency.saturating_add(self.limits.prefetch);
         if self.stopped_at.is_some() {
             0
         } else {
-            limit.saturating_sub(self.leases.len()).min(MAX_EVENTS_PER_CALL)
+            max_leases.saturating_sub(self.leases.len()).min(MAX_EVENTS_PER_CALL)
         }
     }
 
@@ -253,16 +253,16 @@ impl<E> Core<E> {
     fn cancel_timed_out(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
         let is_timed_out =
             |active_lease: &ActiveLease<E>| active_lease.handler_deadline.is_some_and(|at| now >= at);
-        let timed_out: Vec<u64> = self
+        let timed_out_jobs: Vec<u64> = self
             .leases
             .iter()
             .filter(|(_, active_lease)| is_timed_out(active_lease))
             .map(|(job_id, _)| *job_id)
             .collect();
-        for job_id in timed_out {
+        for job_id in timed_out_jobs {
             let reason = "the function took longer than the worker allows (`max_handling`)".to_owned();
-            let given_back = GiveBack { delay_ms: None, reason, untried: false };
-            self.settle(job_id, Outcome::GiveBack(given_back));
+            let nack = GiveBack { delay_ms: None, reason, untried: false };
+            self.settle(job_id, Outcome::GiveBack(nack));
             effects.push(Effect::CancelHandler { job_id });
         }
     }
@@ -286,8 +286,8 @@ impl<E> Core<E> {
         let unstarted_jobs = self.leases.iter().filter(|(_, active_lease)| active_lease.event.is_some());
         let unstarted_jobs: Vec<u64> = unstarted_jobs.map(|(job_id, _)| *job_id).collect();
         for job_id in unstarted_jobs {
-            let given_back = GiveBack { delay_ms: Some(0), reason: String::new(), untried: true };
-            self.settle(job_id, Outcome::GiveBack(given_back));
+            let nack = GiveBack { delay_ms: Some(0), reason: String::new(), untried: true };
+            self.settle(job_id, Outcome::GiveBack(nack));
         }
     }
 
@@ -312,8 +312,8 @@ impl<E> Core<E> {
 
     fn on_settled(&mut self, lost: &[bool], effects: &mut Vec<Effect<E>>) {
         for (pending, is_lost) in std::mem::take(&mut self.in_flight_settlements).into_iter().zip(lost) {
-            // Only lease extensions are still in `leases`, because other settlements release their event when they are
-            // queued.
+            // The job is still in `leases` only if this settlement was a lease extension. An ack or nack removes the
+            // job as soon as it is queued.
             let Some(active_lease) = self.leases.get_mut(&pending.job_id) else { continue };
             if !is_lost {
                 (active_lease.expires_at, active_lease.is_extending) =

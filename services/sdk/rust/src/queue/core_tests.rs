@@ -6,7 +6,7 @@ use bytes::Bytes;
 use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::v1::{GiveBack, Settlement};
 
-use super::core::{Core, Effect, Input, LeasedEvent, WorkerLimits};
+use super::core::{Effect, Input, LeasedEvent, WorkerCore, WorkerLimits};
 
 const LEASE_DURATION: Duration = Duration::from_secs(30);
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -14,7 +14,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// A worker core with a manual clock.
 struct TestWorker {
-    core: Core<&'static str>,
+    core: WorkerCore<&'static str>,
     now: Instant,
 }
 
@@ -22,7 +22,7 @@ impl TestWorker {
     fn new(concurrency: usize, prefetch: usize) -> Self {
         let (limits, now) =
             (WorkerLimits { concurrency, prefetch, handler_timeout: HANDLER_TIMEOUT }, Instant::now());
-        Self { core: Core::new(limits, now), now }
+        Self { core: WorkerCore::new(limits, now), now }
     }
 
     /// Creates a worker that has already received `events`.
@@ -38,12 +38,12 @@ impl TestWorker {
     }
 
     fn receive(&mut self, events: &[&'static str]) -> Vec<Effect<&'static str>> {
-        let leased = |event: &&'static str| LeasedEvent {
+        let to_leased_event = |event: &&'static str| LeasedEvent {
             lease_token: lease_token(event),
             duration: LEASE_DURATION,
             event: *event,
         };
-        self.step(Input::Received(events.iter().map(leased).collect()))
+        self.step(Input::Received(events.iter().map(to_leased_event).collect()))
     }
 
     fn complete(&mut self, job_id: u64) -> Vec<Effect<&'static str>> {
@@ -52,10 +52,10 @@ impl TestWorker {
 
     /// Advances the clock to the core's next deadline. Returns the elapsed time and the effects.
     fn advance_to_deadline(&mut self) -> (Duration, Vec<Effect<&'static str>>) {
-        let (started, deadline) = (self.now, self.core.next_deadline(self.now));
+        let (start_effects, deadline) = (self.now, self.core.next_deadline(self.now));
         assert!(deadline > self.now, "it would look for ever");
         self.now = deadline;
-        (deadline - started, self.step(Input::Tick))
+        (deadline - start_effects, self.step(Input::Tick))
     }
 }
 
@@ -80,9 +80,9 @@ fn respects_concurrency_and_prefetch_limits() {
     let mut worker = TestWorker::new(2, 1);
     assert_eq!(worker.step(Input::Tick), [Effect::Receive { max_events: 3 }]);
     assert_eq!(worker.step(Input::Tick), [], "one call at a time");
-    let started = worker.receive(&["a", "b", "c"]);
+    let start_effects = worker.receive(&["a", "b", "c"]);
     assert_eq!(
-        started,
+        start_effects,
         [Effect::StartHandler { job_id: 1, event: "a" }, Effect::StartHandler { job_id: 2, event: "b" }]
     );
     let expected_effects = [
@@ -118,13 +118,13 @@ fn extends_leases_and_cancels_handler_on_lost_lease() {
         assert_eq!(worker.step(Input::Settled { lost: vec![false, false] }), []);
     }
     assert_eq!(worker.advance_to_deadline(), (LEASE_DURATION / 2, vec![extend_effect]));
-    let lost = worker.step(Input::Settled { lost: vec![true, false] });
+    let lease_lost_effects = worker.step(Input::Settled { lost: vec![true, false] });
     let expected_effects = [
         Effect::CancelHandler { job_id: 1 },
         Effect::StartHandler { job_id: 2, event: "b" },
         Effect::Receive { max_events: 1 },
     ];
-    assert_eq!(lost, expected_effects);
+    assert_eq!(lease_lost_effects, expected_effects);
     assert_eq!(worker.complete(1), [], "it is another worker's to settle");
 }
 
@@ -132,10 +132,10 @@ fn extends_leases_and_cancels_handler_on_lost_lease() {
 fn extends_short_lease_by_at_least_the_minimum() {
     let mut worker = TestWorker::new(1, 0);
     worker.step(Input::Tick);
-    let remaining = Duration::from_millis(997);
+    let remaining_lease = Duration::from_millis(997);
     worker.step(Input::Received(vec![LeasedEvent {
         lease_token: lease_token("a"),
-        duration: remaining,
+        duration: remaining_lease,
         event: "a",
     }]));
     assert_eq!(
@@ -148,13 +148,13 @@ fn extends_short_lease_by_at_least_the_minimum() {
 fn cancels_handler_at_its_deadline() {
     let mut worker = TestWorker::with_events(2, &["a", "b"]);
     worker.step(Input::ExtendDeadline { job_id: 2, duration: 2 * HANDLER_TIMEOUT });
-    let started = worker.now;
+    let start_effects = worker.now;
     let mut cancelled_jobs = Vec::new();
-    while worker.now < started + 3 * HANDLER_TIMEOUT && cancelled_jobs.len() < 2 {
+    while worker.now < start_effects + 3 * HANDLER_TIMEOUT && cancelled_jobs.len() < 2 {
         let (_, effects) = worker.advance_to_deadline();
         for effect in effects {
             match effect {
-                Effect::CancelHandler { job_id } => cancelled_jobs.push((job_id, worker.now - started)),
+                Effect::CancelHandler { job_id } => cancelled_jobs.push((job_id, worker.now - start_effects)),
                 Effect::Settle(settlements) => {
                     worker.step(Input::Settled { lost: vec![false; settlements.len()] });
                 }
@@ -199,8 +199,8 @@ fn retries_failed_settlement_until_lease_expires() {
     let mut worker = TestWorker::with_events(1, &["a"]);
     let settle_done = settle_effect(&[("a", Outcome::Done(true))]);
     assert_eq!(worker.complete(1), [Effect::Receive { max_events: 1 }, settle_done.clone()]);
-    let started = worker.now;
-    while worker.now < started + LEASE_DURATION {
+    let start_effects = worker.now;
+    while worker.now < start_effects + LEASE_DURATION {
         assert_eq!(worker.step(Input::SettleFailed), []);
         assert_eq!(worker.advance_to_deadline(), (SECOND, vec![settle_done.clone()]));
     }

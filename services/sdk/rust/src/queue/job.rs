@@ -120,20 +120,27 @@ mod tests {
 
     #[test]
     fn converts_job_errors_to_queue_outcomes() {
-        let give_back = |delay_ms, reason: &str| {
+        let nack_outcome = |delay_ms, reason: &str| {
             Outcome::GiveBack(v1::GiveBack { delay_ms, reason: reason.to_owned(), untried: false })
         };
-        let parsed = || -> Result<u32, JobError> { Ok("x".parse::<u32>()?) };
-        assert_eq!(parsed().unwrap_err().into_outcome(), give_back(None, "invalid digit found in string"));
-        let delayed = JobError::retry("busy").after(Duration::from_secs(2));
-        assert_eq!(delayed.into_outcome(), give_back(Some(2000), "busy"));
-        let clamped = JobError::retry("busy").after(Duration::MAX);
-        assert_eq!(clamped.into_outcome(), give_back(Some(900_000), "busy"), "a queue refuses more");
-        let rejected = JobError::reject("no image").after(Duration::from_secs(2));
-        assert_eq!(rejected.into_outcome(), Outcome::Reject("no image".to_owned()));
+        let parse_invalid_number = || -> Result<u32, JobError> { Ok("x".parse::<u32>()?) };
+        assert_eq!(
+            parse_invalid_number().unwrap_err().into_outcome(),
+            nack_outcome(None, "invalid digit found in string")
+        );
+        let delayed_retry = JobError::retry("busy").after(Duration::from_secs(2));
+        assert_eq!(delayed_retry.into_outcome(), nack_outcome(Some(2000), "busy"));
+        let overlong_retry = JobError::retry("busy").after(Duration::MAX);
+        assert_eq!(
+            overlong_retry.into_outcome(),
+            nack_outcome(Some(900_000), "busy"),
+            "a queue refuses more"
+        );
+        let rejection = JobError::reject("no image").after(Duration::from_secs(2));
+        assert_eq!(rejection.into_outcome(), Outcome::Reject("no image".to_owned()));
         assert_eq!(
             JobError::retry("é".repeat(5000)).into_outcome(),
-            give_back(None, &"é".repeat(MAX_REASON_CHARS))
+            nack_outcome(None, &"é".repeat(MAX_REASON_CHARS))
         );
     }
 }

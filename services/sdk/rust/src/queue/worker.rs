@@ -18,7 +18,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tonic::{Response, Status};
 use uuid::Uuid;
 
-use super::core::{Core, Effect, Input, LeasedEvent, WorkerLimits};
+use super::core::{Effect, Input, LeasedEvent, WorkerCore, WorkerLimits};
 use super::{Job, JobError, WorkerOptions};
 use crate::client::{Channel, Client, NodeIndex, queues};
 use crate::shell::{await_optional, hostname, millis, now};
@@ -130,7 +130,7 @@ impl QueueWorker {
             prefetch: self.options.prefetch,
             handler_timeout: self.options.max_handling,
         };
-        let mut core = Core::new(limits, now());
+        let mut core = WorkerCore::new(limits, now());
         let mut handlers = Handlers::new(work);
         let (mut receive_call, mut settle_call) = (None, None);
         let (mut has_received, mut queue_missing_since, mut is_stopping, mut result) =
@@ -222,13 +222,13 @@ where
 
     fn start(&mut self, job_id: u64, event: EventAttempt) {
         let job = Job::new(event, job_id, self.deadline_extensions.0.clone());
-        let work = Arc::clone(&self.handler);
-        let future = async move { work(job).await };
-        let handle = self.running_tasks.spawn(async move {
-            let result = AssertUnwindSafe(future).catch_unwind().await;
+        let handler = Arc::clone(&self.handler);
+        let handler_future = async move { handler(job).await };
+        let abort_handle = self.running_tasks.spawn(async move {
+            let result = AssertUnwindSafe(handler_future).catch_unwind().await;
             (job_id, result.unwrap_or_else(|panic| Err(JobError::retry(panic_message(&*panic)))))
         });
-        self.abort_handles.insert(job_id, handle);
+        self.abort_handles.insert(job_id, abort_handle);
     }
 
     fn cancel(&mut self, job_id: u64) {
@@ -258,9 +258,9 @@ where
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().copied();
-    let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    format!("the handler panicked: {}", text.unwrap_or("no panic message"))
+    let panic_text = panic.downcast_ref::<&str>().copied();
+    let panic_text = panic_text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+    format!("the handler panicked: {}", panic_text.unwrap_or("no panic message"))
 }
 
 /// Turns a quota error into an empty response, after waiting for its retry delay or at most `max_wait`. Being over
@@ -292,15 +292,16 @@ impl QueueRpc {
         // Limit the wait for events, because the client's retry timeout also applies to a call that is only waiting.
         let max_wait = MAX_RECEIVE_WAIT.min(options.retry_for / 2);
         let is_retry = AtomicBool::new(false);
-        let send = |(node, channel): (NodeIndex, Channel)| {
+        let send_request = |(node, channel): (NodeIndex, Channel)| {
             // After a failure, request an immediate response instead of waiting for events.
-            let wait = if is_retry.swap(true, Ordering::Relaxed) { Duration::ZERO } else { max_wait };
+            let long_poll_wait =
+                if is_retry.swap(true, Ordering::Relaxed) { Duration::ZERO } else { max_wait };
             let request = v1::ReceiveRequest {
                 stream: Some(self.stream.clone()),
                 group: self.queue.clone(),
                 worker: self.worker_hostname.clone(),
                 max_events: u32::try_from(max_events).unwrap_or(u32::MAX),
-                wait_ms: millis(wait),
+                wait_ms: millis(long_poll_wait),
                 lease_ms: self.lease_ms,
                 lanes: Vec::new(),
                 worker_id: self.worker_id.clone(),
@@ -314,7 +315,8 @@ impl QueueRpc {
                 }
             }
         };
-        let response = self.client.call_with_node(max_wait + options.attempt_timeout, send).await?.value;
+        let response =
+            self.client.call_with_node(max_wait + options.attempt_timeout, send_request).await?.value;
         if !response.region.is_empty() {
             *self.serving_region.lock() = response.region;
         }
@@ -344,17 +346,17 @@ impl QueueRpc {
             )));
         }
         let is_done = |settlement: &v1::Settlement| matches!(settlement.outcome, Some(Outcome::Done(_)));
-        let late = request
+        let late_ack_count = request
             .settlements
             .iter()
             .zip(&lost)
             .filter(|(settlement, lost)| **lost && is_done(settlement))
             .count();
         // Do not warn if the call was retried, because the interrupted attempt may already have settled these leases.
-        if late > 0 && !response.retried {
+        if late_ack_count > 0 && !response.retried {
             tracing::warn!(
                 queue = self.queue,
-                late,
+                late_ack_count,
                 "some events may be redelivered, because their leases expired before the worker completed them"
             );
         }
@@ -365,7 +367,9 @@ impl QueueRpc {
 fn decode_leased_event(wire_event: v1::LeasedEvent) -> Result<LeasedEvent<EventAttempt>, SdkError> {
     let lane = wire_event.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
     let (Some(lane), Some(event)) = (lane, wire_event.event) else {
-        return Err(SdkError::Protocol("the node sent a work queue delivery without the event or without the event's lane".to_owned()));
+        return Err(SdkError::Protocol(
+            "the node sent a work queue delivery without the event or without the event's lane".to_owned(),
+        ));
     };
     let headers = event.headers.into_iter().map(|header| Header { key: header.key, value: header.value });
     let event = ConsumedEvent {

@@ -183,8 +183,8 @@ pub fn path(env_var: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
 /// Returns the parsed contexts and the file's text.
 pub fn load_from(path: &Path) -> Result<(Contexts, String), SettingsError> {
     let invalid_file_error = |error: String| SettingsError::Invalid(format!("{}: {error}", path.display()));
-    let text = read_private(path).map_err(|error| invalid_file_error(error.to_string()))?;
-    Ok((parse(&text).map_err(invalid_file_error)?, text))
+    let toml_text = read_private(path).map_err(|error| invalid_file_error(error.to_string()))?;
+    Ok((parse(&toml_text).map_err(invalid_file_error)?, toml_text))
 }
 
 /// Reads a file that only its owner may read. A missing file counts as empty.
@@ -263,8 +263,8 @@ mod tests {
         assert!(!contexts.delete(&name("prod")).unwrap());
         assert!(contexts.delete(&name("test")).unwrap(), "it was in use");
         assert_eq!(current(&contexts), None);
-        let unknown = contexts.select(&name("test")).unwrap_err().to_string();
-        assert!(unknown.contains("available contexts: none"), "{unknown}");
+        let unknown_context_error = contexts.select(&name("test")).unwrap_err().to_string();
+        assert!(unknown_context_error.contains("available contexts: none"), "{unknown_context_error}");
     }
 
     #[test]

@@ -38,12 +38,12 @@ impl CredentialFiles {
     /// Resolves relative paths against `dir`.
     #[must_use]
     pub(super) fn relative_to(self, dir: &Path) -> Self {
-        let resolve = |path: Option<PathBuf>| path.map(|path| dir.join(path));
+        let resolve_path = |path: Option<PathBuf>| path.map(|path| dir.join(path));
         Self {
-            tls_ca: resolve(self.tls_ca),
-            tls_cert: resolve(self.tls_cert),
-            tls_key: resolve(self.tls_key),
-            api_key_file: resolve(self.api_key_file),
+            tls_ca: resolve_path(self.tls_ca),
+            tls_cert: resolve_path(self.tls_cert),
+            tls_key: resolve_path(self.tls_key),
+            api_key_file: resolve_path(self.api_key_file),
         }
     }
 
@@ -95,8 +95,8 @@ impl Credentials {
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         let tls_ca = self.files.tls_ca.clone().or(other.files.tls_ca.clone());
-        let identity = if self.has_identity() { self } else { other };
-        Self { files: CredentialFiles { tls_ca, ..identity.files }, ..identity }
+        let identity_source = if self.has_identity() { self } else { other };
+        Self { files: CredentialFiles { tls_ca, ..identity_source.files }, ..identity_source }
     }
 
     /// Configures `client` with these credentials.

@@ -16,8 +16,10 @@ pub enum SettingsError {
     #[error("no region specified: set `region` to one of: {0}")]
     NoRegion(String),
     /// A region is selected, but the cluster is specified by endpoints.
-    #[error("the `region` setting requires a cluster.json and cannot be used with endpoints; remove `region`, or \
-     set `cluster` instead of `endpoints`")]
+    #[error(
+        "the `region` setting requires a cluster.json and cannot be used with endpoints; remove `region`, or \
+     set `cluster` instead of `endpoints`"
+    )]
     RegionWithEndpoints,
     /// Certificates are configured, but this endpoint does not use TLS.
     #[error("`tls_ca` and `tls_cert` require TLS, but {0} is a plaintext URL; use https://")]

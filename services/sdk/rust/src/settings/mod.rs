@@ -74,8 +74,8 @@ impl Settings {
 
     /// Reads the environment, the contexts and the cluster file.
     #[doc(hidden)]
-    pub fn resolve(&self) -> Result<Resolved, SettingsError> {
-        Resolved::new(self, &env_var, &|| contexts::load(&env_var))
+    pub fn resolve(&self) -> Result<ResolvedSettings, SettingsError> {
+        ResolvedSettings::new(self, &env_var, &|| contexts::load(&env_var))
     }
 }
 
@@ -92,8 +92,8 @@ pub enum Destination {
 
 /// The result of merging [`Settings`], the environment, the context and the cluster file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Resolved {
-    pub whom: Destination,
+pub struct ResolvedSettings {
+    pub destination: Destination,
     /// The selected region of a `cluster.json`.
     pub region: Option<String>,
     /// The tenant, if one was specified.
@@ -102,7 +102,7 @@ pub struct Resolved {
     pub credentials: Credentials,
     /// The current context, if its credentials were ignored because the cluster was specified separately and no other
     /// identity was given.
-    pub left_out: Option<ContextName>,
+    pub ignored_context: Option<ContextName>,
 }
 
 /// The cluster as the user specified it: the path of a `cluster.json` that is not read yet, or node endpoints.
@@ -112,10 +112,10 @@ enum ClusterSource {
     Unspecified,
 }
 
-impl Resolved {
+impl ResolvedSettings {
     /// The endpoints of the one selected region.
     pub fn endpoints(&self) -> Result<Vec<String>, SettingsError> {
-        match (&self.whom, &self.region) {
+        match (&self.destination, &self.region) {
             (Destination::Unspecified, _) => Err(SettingsError::NoCluster),
             (Destination::Nodes(nodes), _) => Ok(nodes.clone()),
             (Destination::Cluster(file), Some(name)) => Ok(file.region(name)?.endpoints()),
@@ -174,21 +174,22 @@ impl Resolved {
         let settings = Self {
             region: options.region.clone().or(context.region.filter(|_| options.cluster.is_none())),
             tenant: options.tenant.clone().or(context.tenant),
-            left_out: if has_context || credentials.has_identity() {
+            ignored_context: if has_context || credentials.has_identity() {
                 None
             } else {
                 find_ignored_context(env, contexts)
             },
             credentials,
-            whom: destination,
+            destination,
         };
         settings.reject_unused_settings(options)?;
         Ok(settings)
     }
 
-    /// Rejects TLS files with a plaintext endpoint, a region together with endpoints, and an unknown region.
+    /// Fails on contradictory settings: TLS files with a plaintext endpoint, a region together with explicit endpoints,
+    /// or a region that the cluster file does not list.
     fn reject_unused_settings(&self, options: &Settings) -> Result<(), SettingsError> {
-        match &self.whom {
+        match &self.destination {
             Destination::Nodes(nodes) if options.credentials.requires_tls() => {
                 let plaintext_url = nodes.iter().find(|url| url.starts_with("http://"));
                 plaintext_url.map_or(Ok(()), |url| Err(SettingsError::PlaintextEndpoint(url.clone())))
@@ -311,9 +312,9 @@ mod tests {
         contexts
     }
 
-    fn resolve_settings(options: &Settings, vars: &[(&str, &str)]) -> Result<Resolved, String> {
+    fn resolve_settings(options: &Settings, vars: &[(&str, &str)]) -> Result<ResolvedSettings, String> {
         let env = |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
-        Resolved::new(options, &env, &|| Ok(contexts())).map_err(|failure| failure.to_string())
+        ResolvedSettings::new(options, &env, &|| Ok(contexts())).map_err(|failure| failure.to_string())
     }
 
     fn nodes(urls: &[&str]) -> Destination {
@@ -329,15 +330,18 @@ mod tests {
         let with_context = Settings { context: Some("other".parse().unwrap()), ..Settings::default() };
         let from_current_context = resolve_settings(&Settings::default(), &NO_VARS).unwrap();
         assert_eq!(
-            (from_current_context.whom, from_current_context.tenant),
+            (from_current_context.destination, from_current_context.tenant),
             (nodes(&["https://one:1"]), TenantName::new("one").ok())
         );
         let vars = [(ENDPOINT_VAR, "a:1, b:1")];
-        assert_eq!(resolve_settings(&Settings::default(), &vars).unwrap().whom, nodes(&["a:1", "b:1"]));
-        assert_eq!(resolve_settings(&with_context, &vars).unwrap().whom, nodes(&["https://other:1"]));
-        assert_eq!(resolve_settings(&endpoint_options("c:1"), &vars).unwrap().whom, nodes(&["c:1"]));
+        assert_eq!(
+            resolve_settings(&Settings::default(), &vars).unwrap().destination,
+            nodes(&["a:1", "b:1"])
+        );
+        assert_eq!(resolve_settings(&with_context, &vars).unwrap().destination, nodes(&["https://other:1"]));
+        assert_eq!(resolve_settings(&endpoint_options("c:1"), &vars).unwrap().destination, nodes(&["c:1"]));
         let from_env_context = resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "other")]).unwrap();
-        assert_eq!(from_env_context.whom, nodes(&["https://other:1"]));
+        assert_eq!(from_env_context.destination, nodes(&["https://other:1"]));
         let conflict_error =
             resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "other"), (ENDPOINT_VAR, "a:1")])
                 .unwrap_err();
@@ -345,7 +349,7 @@ mod tests {
         assert_eq!(
             resolve_settings(&endpoint_options("c:1"), &[(CLUSTER_VAR, "x"), (ENDPOINT_VAR, "y")])
                 .unwrap()
-                .whom,
+                .destination,
             nodes(&["c:1"])
         );
         assert!(
@@ -389,7 +393,7 @@ mod tests {
     #[test]
     fn records_ignored_context_without_identity() {
         let ignored_context = |options: &Settings, vars: &[(&str, &str)]| {
-            resolve_settings(options, vars).unwrap().left_out.map(|name| name.to_string())
+            resolve_settings(options, vars).unwrap().ignored_context.map(|name| name.to_string())
         };
         let current_context_name = Some("one".to_owned());
         assert_eq!(ignored_context(&endpoint_options("c:1"), &NO_VARS), current_context_name);
@@ -407,16 +411,16 @@ mod tests {
     #[test]
     fn current_context_respects_environment() {
         let contexts = contexts();
-        let current = |vars: &[(&str, &str)]| {
+        let current_context_with = |vars: &[(&str, &str)]| {
             let env =
                 |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
             let name = current_context(&env, &contexts).map_err(|failure| failure.to_string())?;
             Ok::<_, String>(name.map(|name| name.to_string()))
         };
-        assert_eq!(current(&[]), Ok(Some("one".to_owned())));
-        assert_eq!(current(&[(CONTEXT_VAR, "other")]), Ok(Some("other".to_owned())));
-        assert_eq!(current(&[(ENDPOINT_VAR, "a:1")]), Ok(None));
-        let unknown_context_error = current(&[(CONTEXT_VAR, "othr")]).unwrap_err();
+        assert_eq!(current_context_with(&[]), Ok(Some("one".to_owned())));
+        assert_eq!(current_context_with(&[(CONTEXT_VAR, "other")]), Ok(Some("other".to_owned())));
+        assert_eq!(current_context_with(&[(ENDPOINT_VAR, "a:1")]), Ok(None));
+        let unknown_context_error = current_context_with(&[(CONTEXT_VAR, "othr")]).unwrap_err();
         assert!(
             unknown_context_error
                 .contains("MERIDIAN_CONTEXT: context othr does not exist (did you mean other?)"),
@@ -428,13 +432,13 @@ mod tests {
     fn uses_credentials_from_cluster_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cluster.json");
-        let text = r#"{"regions":[{"name":"us","nodes":[{"endpoint":"https://127.0.0.1:1"}]}],"api_key_file":"owner.key"}"#;
-        std::fs::write(&file, text).unwrap();
+        let cluster_json = r#"{"regions":[{"name":"us","nodes":[{"endpoint":"https://127.0.0.1:1"}]}],"api_key_file":"owner.key"}"#;
+        std::fs::write(&file, cluster_json).unwrap();
         let env_key = [("MERIDIAN_API_KEY_FILE", "own")];
         let file_credentials = Credentials::from(api_key_files("owner.key").relative_to(dir.path()));
-        let source = Settings { cluster: Some(file.clone()), ..Settings::default() };
+        let cluster_settings = Settings { cluster: Some(file.clone()), ..Settings::default() };
         assert_eq!(
-            resolve_settings(&source, &env_key).unwrap().credentials,
+            resolve_settings(&cluster_settings, &env_key).unwrap().credentials,
             file_credentials,
             "the option alone is enough"
         );
@@ -444,8 +448,8 @@ mod tests {
             api_key_files("own").into()
         );
         assert_eq!(resolve_settings(&Settings::default(), &vars[..1]).unwrap().credentials, file_credentials);
-        let error =
-            resolve_settings(&Settings { region: Some("mars".into()), ..source }, &NO_VARS).unwrap_err();
+        let error = resolve_settings(&Settings { region: Some("mars".into()), ..cluster_settings }, &NO_VARS)
+            .unwrap_err();
         assert!(error.contains("available regions: us"), "{error}");
     }
 
@@ -457,12 +461,12 @@ mod tests {
             {"name":"eu","nodes":[{"endpoint":"http://127.0.0.1:2"}]}]}"#;
         std::fs::write(&file, text).unwrap();
         let cluster = Settings { cluster: Some(file), ..Settings::default() };
-        let no_region = resolve_settings(&cluster, &NO_VARS).unwrap().endpoints();
-        assert_eq!(no_region, Err(SettingsError::NoRegion("us, eu".to_owned())));
+        let no_region_result = resolve_settings(&cluster, &NO_VARS).unwrap().endpoints();
+        assert_eq!(no_region_result, Err(SettingsError::NoRegion("us, eu".to_owned())));
 
-        let eu =
+        let eu_settings =
             resolve_settings(&Settings { region: Some("eu".into()), ..cluster.clone() }, &NO_VARS).unwrap();
-        let client = eu.connect(eu.endpoints().unwrap(), ClientOptions::default()).unwrap();
+        let client = eu_settings.connect(eu_settings.endpoints().unwrap(), ClientOptions::default()).unwrap();
         assert!(client.endpoints().contains("127.0.0.1:2"), "{}", client.endpoints());
 
         let conflicting_settings = Settings { endpoints: vec!["http://127.0.0.1:1".into()], ..cluster };

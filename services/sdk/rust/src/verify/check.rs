@@ -54,17 +54,19 @@ impl LaneRanges {
         LaneRange { lane: self.lane, start, end }
     }
 
-    /// Returns the part of the lane before the range that all regions store, or `None` unless at least two regions
-    /// still store some of that part.
-    fn earlier_range(&self) -> Option<Self> {
+    /// Returns the older part of the lane, which some regions have already deleted. Returns `None` if fewer than two
+    /// regions still store any of it.
+    fn range_before_common(&self) -> Option<Self> {
         let common_start = self.common_range().start;
-        let clip = |extent: &Option<OffsetRange>| {
+        let clip_to_common_start = |extent: &Option<OffsetRange>| {
             let extent =
                 extent.map(|OffsetRange { start, end }| OffsetRange { start, end: end.min(common_start) });
             extent.filter(|extent| extent.start < extent.end)
         };
-        let earlier_part =
-            Self { region_ranges: self.region_ranges.iter().map(clip).collect(), ..self.clone() };
+        let earlier_part = Self {
+            region_ranges: self.region_ranges.iter().map(clip_to_common_start).collect(),
+            ..self.clone()
+        };
         (earlier_part.known_ranges().count() > 1).then_some(earlier_part)
     }
 
@@ -112,7 +114,7 @@ pub async fn verify_telling<C: Copies>(
     refresh_lagging_regions(mirrors, &mut extents).await;
     let earlier_parts = extents
         .iter()
-        .flat_map(|lane| std::iter::successors(lane.earlier_range(), LaneRanges::earlier_range));
+        .flat_map(|lane| std::iter::successors(lane.range_before_common(), LaneRanges::range_before_common));
     let earlier_parts: Vec<LaneRanges> = earlier_parts.collect();
     extents.extend(earlier_parts);
     let mut reads = read_common_ranges(mirrors, &extents, on_progress).await;
@@ -135,8 +137,8 @@ pub async fn verify_telling<C: Copies>(
     let events = lane_results.iter().map(|(_, events)| events).sum();
     let mut lanes: BTreeMap<(Partition, Origin), LaneReport> = BTreeMap::new();
     for (lane, (part, _)) in lane_ids.into_iter().zip(lane_results) {
-        let key = (lane.partition, lane.origin);
-        lanes.entry(key).and_modify(|lane_report| merge_failures(lane_report, &part)).or_insert(part);
+        let lane_key = (lane.partition, lane.origin);
+        lanes.entry(lane_key).and_modify(|lane_report| merge_failures(lane_report, &part)).or_insert(part);
     }
     let lanes: Vec<LaneReport> = lanes.into_values().collect();
     let all_answered = regions.iter().all(|region| region.status == RegionStatus::Answered);
@@ -158,9 +160,9 @@ fn merge_failures(lane_report: &mut LaneReport, earlier_report: &LaneReport) {
 /// Collects every lane that any region stores. A region that responded without listing a lane has an empty range for
 /// it.
 fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneRanges> {
-    let empty = OffsetRange { start: Offset::ZERO, end: Offset::ZERO };
+    let empty_range = OffsetRange { start: Offset::ZERO, end: Offset::ZERO };
     let default_ranges: Vec<Option<OffsetRange>> =
-        responses.iter().map(|a| a.as_ref().ok().map(|_| empty)).collect();
+        responses.iter().map(|a| a.as_ref().ok().map(|_| empty_range)).collect();
     let mut lanes: BTreeMap<(Partition, Origin), LaneRanges> = BTreeMap::new();
     for (region, extents) in responses.iter().enumerate() {
         for extent in extents.as_ref().map_or(&[][..], Vec::as_slice) {
@@ -176,8 +178,8 @@ fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneRa
     lanes.into_values().collect()
 }
 
-/// Queries apparently lagging regions again, because regions respond at different times while events arrive, so even
-/// the origin may seem behind. End offsets are capped at the highest one from the first query.
+/// Queries the regions that appear to lag a second time. Regions respond at different moments while events arrive, so
+/// even the origin may seem behind. The new end offsets are capped at the highest one from the first query.
 async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneRanges]) {
     let is_behind = |region: usize| {
         extents
@@ -215,8 +217,8 @@ async fn reread_trimmed_lanes<C: Copies>(
     let old_starts: Vec<Offset> = extents.iter().map(|lane| lane.common_range().start).collect();
     for (region, response) in join_all(mirrors.iter().map(Copies::lanes)).await.into_iter().enumerate() {
         for reported_extent in response.unwrap_or_default() {
-            let parts = extents.iter_mut().filter(|extents| extents.lane == reported_extent.lane);
-            for extent in parts.filter_map(|part| part.region_ranges[region].as_mut()) {
+            let lane_parts = extents.iter_mut().filter(|extents| extents.lane == reported_extent.lane);
+            for extent in lane_parts.filter_map(|part| part.region_ranges[region].as_mut()) {
                 extent.start = extent.start.max(reported_extent.start.min(extent.end));
             }
         }
@@ -238,13 +240,14 @@ async fn read_common_ranges<C: Copies>(
     on_progress: &(dyn Fn(Progress) + Sync),
 ) -> Vec<Vec<ReadResult>> {
     // Skip regions that could not be queried.
-    let lanes_in =
+    let lanes_in_region =
         |region: usize| extents.iter().filter(move |extents| extents.region_ranges[region].is_some());
-    let ranges: Vec<Vec<LaneRange>> =
-        (0..mirrors.len()).map(|region| lanes_in(region).map(LaneRanges::common_range).collect()).collect();
+    let ranges: Vec<Vec<LaneRange>> = (0..mirrors.len())
+        .map(|region| lanes_in_region(region).map(LaneRanges::common_range).collect())
+        .collect();
     let total_events: u64 = ranges.iter().flatten().map(|range| range.end.0 - range.start.0).sum();
     let reads = Mutex::new(vec![Digested::default(); mirrors.len()]);
-    let report = |region: usize, digested: Digested| {
+    let report_progress = |region: usize, digested: Digested| {
         let mut reads = reads.lock();
         reads[region] = digested;
         let (events, bytes) =
@@ -253,9 +256,9 @@ async fn read_common_ranges<C: Copies>(
         on_progress(Progress { events, of: total_events, bytes });
     };
     let digests = join_all(mirrors.iter().zip(&ranges).enumerate().map(|(region, (mirror, ranges))| {
-        let report = &report;
+        let report_progress = &report_progress;
         async move {
-            let on_progress = move |digested| report(region, digested);
+            let on_progress = move |digested| report_progress(region, digested);
             let digests =
                 if ranges.is_empty() { Vec::new() } else { mirror.digests(ranges, &on_progress).await };
             ranges
@@ -267,12 +270,12 @@ async fn read_common_ranges<C: Copies>(
     }))
     .await;
     let mut digests: Vec<_> = digests.into_iter().map(Vec::into_iter).collect();
-    let mut result_for = |extents: &LaneRanges, region: usize| {
+    let mut take_read_result = |extents: &LaneRanges, region: usize| {
         extents.region_ranges[region].and_then(|_| digests[region].next()).unwrap_or(ReadResult::NotQueried)
     };
     extents
         .iter()
-        .map(|extents| (0..mirrors.len()).map(|region| result_for(extents, region)).collect())
+        .map(|extents| (0..mirrors.len()).map(|region| take_read_result(extents, region)).collect())
         .collect()
 }
 
@@ -363,8 +366,8 @@ fn classify_digest(range: &LaneRange, digest: Result<RangeDigest, ReadError>) ->
     match digest {
         Ok(digest) => match digest.damaged {
             Some((at, damage)) => ReadResult::Damaged { at: Some(at), damage, digest: Some(digest.blake3) },
-            // Fewer events than the region reported means damage. More events only mean that its last frame extends
-            // past the end of the shortest mirror, which counts as a difference.
+            // Reading fewer events than the range spans means damage. Reading more only means that the region's last
+            // frame extends past the range, which is reported as a difference.
             None if digest.events < end.0 - start.0 => ReadResult::Damaged {
                 at: None,
                 damage: format!(
@@ -396,10 +399,10 @@ fn select_reference<C: Copies>(
     if let Some(origin_digest) = digests().find(|(index, _)| mirrors[*index].region() == origin) {
         return Some(origin_digest);
     }
-    let mut counts: HashMap<[u8; 32], usize> = HashMap::new();
-    digests().for_each(|(_, digest)| *counts.entry(digest).or_default() += 1);
-    let max_count = counts.values().copied().max()?;
-    digests().find(|(_, digest)| counts[digest] == max_count)
+    let mut regions_per_digest: HashMap<[u8; 32], usize> = HashMap::new();
+    digests().for_each(|(_, digest)| *regions_per_digest.entry(digest).or_default() += 1);
+    let max_count = regions_per_digest.values().copied().max()?;
+    digests().find(|(_, digest)| regions_per_digest[digest] == max_count)
 }
 
 /// Bisects `[start, end)` for the first offset of the first frame in which two regions differ. Each region reads the

@@ -69,14 +69,14 @@ impl Copies for FakeRegion {
         }
         let (late_frames, dropped_frames) = (self.late_frames.take(), self.dropped_frames());
         self.was_listed.set(true);
-        let extent = |(lane, origin, frames): &(Lane, &str, Vec<Frame>)| LaneExtent {
+        let to_lane_extent = |(lane, origin, frames): &(Lane, &str, Vec<Frame>)| LaneExtent {
             lane: *lane,
             origin: (*origin).to_owned(),
             start: Offset(frames.get(dropped_frames).map_or(0, |frame| frame.0)),
             end: Offset(frames.iter().rev().nth(late_frames).map_or(0, |frame| frame.0 + frame.1)),
             bytes: 0,
         };
-        Ok(self.lanes.iter().map(extent).collect())
+        Ok(self.lanes.iter().map(to_lane_extent).collect())
     }
 
     async fn digest(&self, lane: Lane, start: Offset, end: Offset) -> Result<RangeDigest, ReadError> {

@@ -23,16 +23,16 @@ async fn creates_lists_updates_and_deletes_streams() {
         assert!(admin.create_stream(name, settings(2)).await.unwrap().1);
     }
     assert!(!admin.create_stream("a", settings(2)).await.unwrap().1);
-    let conflict = admin.create_stream("a", settings(3)).await;
-    assert!(matches!(conflict, Err(SdkError::Refused(e)) if e.reason == Reason::StreamExists));
-    let names: Vec<String> = admin
+    let conflicting_create = admin.create_stream("a", settings(3)).await;
+    assert!(matches!(conflicting_create, Err(SdkError::Refused(e)) if e.reason == Reason::StreamExists));
+    let stream_names: Vec<String> = admin
         .list_streams()
         .await
         .unwrap()
         .into_iter()
         .map(|stream| stream.name.unwrap_or_default().stream)
         .collect();
-    assert_eq!(names, ["a", "b", "c", "d", "s"]);
+    assert_eq!(stream_names, ["a", "b", "c", "d", "s"]);
     let updated_stream = admin.update_stream("a", settings(4), 1).await.unwrap();
     assert_eq!(updated_stream.version, 2);
     let stale_update = admin.update_stream("a", settings(5), 1).await;
@@ -46,14 +46,17 @@ async fn creates_lists_updates_and_deletes_streams() {
 async fn sends_replication_and_restore_requests() {
     let server = FakeServer::start(6, 1);
     client(std::slice::from_ref(&server.endpoint())).admin().set_replication(5).await.unwrap();
-    let restore = meridian_sdk::v1::RestoreRegionRequest {
+    let restore_request = meridian_sdk::v1::RestoreRegionRequest {
         region: "us".to_owned(),
         incarnation: 1,
         lost: vec![1, 2],
         ..Default::default()
     };
-    let incarnation =
-        client(std::slice::from_ref(&server.endpoint())).admin().restore_region(restore).await.unwrap();
+    let incarnation = client(std::slice::from_ref(&server.endpoint()))
+        .admin()
+        .restore_region(restore_request)
+        .await
+        .unwrap();
     assert_eq!(incarnation, 2);
     let requests = server.control.lock().placement.admin_requests.clone();
     assert_eq!(requests, ["replicas 5", "restore us 1 without [1, 2]"]);
@@ -86,7 +89,7 @@ async fn stream_changes_succeed_despite_lost_responses() {
         let server = FakeServer::start(seed, 1);
         let proxy = CutProxy::start(server.address, seed, 600).await;
         let proxied_admin = client(std::slice::from_ref(&proxy.endpoint)).admin();
-        // Heal the proxy after a moment, or every connection would be cut before a response.
+        // Make the proxy stop cutting connections after a moment, or no response would ever arrive.
         tokio::spawn(async move {
             tokio::time::sleep(std::time::Duration::from_millis(30)).await;
             proxy.heal();
@@ -121,8 +124,8 @@ async fn verifies_regions_over_the_network() {
     eu.bus.corrupt(|_, base| base.0 == 33);
     let report = verify("s", &mirrors).await;
     assert!(!report.agree);
-    let differs = CopyStatus::Differs { differs_at: 33, from: "us".to_owned() };
-    assert_eq!(report.lanes[0].copies[1].status, differs);
+    let differs_status = CopyStatus::Differs { differs_at: 33, from: "us".to_owned() };
+    assert_eq!(report.lanes[0].copies[1].status, differs_status);
 
     // An older node that digests one lane at a time gives the same report, and progress is still reported.
     eu.control.lock().placement.is_old_version = true;

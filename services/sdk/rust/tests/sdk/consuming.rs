@@ -40,16 +40,16 @@ async fn read_until_caught_up(consumer: &mut Consumer) -> BTreeMap<(u32, u16), V
     loop {
         // On every other iteration, try to take a buffered event without waiting.
         use_try_next = !use_try_next;
-        let buffered = if use_try_next { consumer.try_next().map(Item::Event) } else { None };
-        let item = match buffered {
+        let buffered_item = if use_try_next { consumer.try_next().map(Item::Event) } else { None };
+        let item = match buffered_item {
             Some(item) => item,
             None => consumer.next().await.unwrap(),
         };
         match item {
             Item::Event(event) => {
-                let text = String::from_utf8(event.value.unwrap().to_vec()).unwrap();
+                let value_text = String::from_utf8(event.value.unwrap().to_vec()).unwrap();
                 let lane_key = (event.lane.partition.0, event.lane.origin.region.0);
-                lanes.entry(lane_key).or_default().push(text.parse().unwrap());
+                lanes.entry(lane_key).or_default().push(value_text.parse().unwrap());
             }
             Item::Gap(gap) => panic!("{gap:?}"),
             Item::Mark(mark) if mark.caught_up => return lanes,
@@ -91,13 +91,14 @@ async fn delivers_intact_batches_despite_cut_connections() {
         match consumer.next_batch().await.unwrap() {
             StoredItem::Batch(batch) => {
                 batches += 1;
-                let numbers = lanes.entry((batch.lane.partition.0, batch.lane.origin.region.0)).or_default();
-                assert_eq!(batch.base.0, numbers.len() as u64);
+                let event_numbers =
+                    lanes.entry((batch.lane.partition.0, batch.lane.origin.region.0)).or_default();
+                assert_eq!(batch.base.0, event_numbers.len() as u64);
                 for record in decode(batch.bytes, &Limits::DEFAULT).unwrap() {
-                    let text = String::from_utf8(record.event.value.unwrap().to_vec()).unwrap();
-                    numbers.push(text.parse().unwrap());
+                    let value_text = String::from_utf8(record.event.value.unwrap().to_vec()).unwrap();
+                    event_numbers.push(value_text.parse().unwrap());
                 }
-                assert_eq!(batch.base.0 + u64::from(batch.events), numbers.len() as u64);
+                assert_eq!(batch.base.0 + u64::from(batch.events), event_numbers.len() as u64);
             }
             StoredItem::Gap(gap) => panic!("{gap:?}"),
             StoredItem::Mark(mark) if mark.caught_up => break,
@@ -232,7 +233,7 @@ async fn retries_damaged_data_until_timeout() {
     assert_eq!(read_until_caught_up(&mut consumer).await, expected, "repaired meanwhile");
 
     server.set_faults(Faults { damaged_subscriptions: u32::MAX, ..Faults::default() });
-    let started = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let timeout = Duration::from_secs(1);
     let mut consumer =
         client.consumer("s", ConsumerOptions { timeout, ..options(StartFrom::Start, 1 << 20) }).unwrap();
@@ -243,7 +244,7 @@ async fn retries_damaged_data_until_timeout() {
     };
     let ConsumeError::Client(SdkError::Refused(rejection)) = &error else { panic!("{error}") };
     assert_eq!(rejection.reason, Reason::Damaged);
-    assert!(started.elapsed() >= timeout);
+    assert!(started_at.elapsed() >= timeout);
 }
 
 #[tokio::test]
@@ -258,9 +259,9 @@ async fn resumes_from_saved_cursor() {
     };
     for _ in 0..137 {
         let Item::Event(event) = consumer.next().await.unwrap() else { continue };
-        let text = String::from_utf8(event.value.unwrap().to_vec()).unwrap();
+        let value_text = String::from_utf8(event.value.unwrap().to_vec()).unwrap();
         let lane_key = (event.lane.partition.0, event.lane.origin.region.0);
-        add_received(BTreeMap::from([(lane_key, vec![text.parse().unwrap()])]));
+        add_received(BTreeMap::from([(lane_key, vec![value_text.parse().unwrap()])]));
     }
     // Take the cursor mid-batch, and pass it as text to a new consumer.
     let cursor: Cursor = consumer.cursor().unwrap().to_string().parse().unwrap();
@@ -273,8 +274,8 @@ async fn resumes_from_saved_cursor() {
     assert_eq!(received, expected);
 }
 
-/// A node of the first release cannot read deleted streams, so it serves the live stream of that name, which the client
-/// must reject.
+/// A node of release 0.1.0 cannot read deleted streams, and serves the live stream with the same name instead. The
+/// client must reject that subscription.
 #[tokio::test]
 async fn does_not_mistake_same_named_stream_for_deleted_one() {
     let server = FakeServer::start(1, PARTITIONS);
@@ -340,10 +341,10 @@ async fn node_that_never_accepts_is_unreachable() {
     let client = client(&[listener.local_addr().unwrap().to_string()]);
     let short_timeout = ConsumerOptions { timeout: Duration::from_millis(300), ..ConsumerOptions::default() };
     let mut consumer = client.consumer("s", short_timeout).unwrap();
-    let started = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let result = consumer.next().await;
     assert!(matches!(result, Err(ConsumeError::Client(SdkError::Unreachable { .. }))), "{result:?}");
-    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(20), "{:?}", started_at.elapsed());
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ async fn await_acks(deliveries: Vec<Delivery>) -> Vec<Ack> {
 /// Asserts that every event is stored exactly once, in partition order, at its acknowledged offset.
 fn assert_stored(node: &FakeServer, acks: &[Ack]) {
     for partition in 0..PARTITIONS {
-        let stored: Vec<(u64, u32)> = node
+        let stored_events: Vec<(u64, u32)> = node
             .stored_records(partition)
             .into_iter()
             .map(|record| {
@@ -49,11 +49,11 @@ fn assert_stored(node: &FakeServer, acks: &[Ack]) {
                 (record.offset.0, value.parse().unwrap())
             })
             .collect();
-        let expected: Vec<(u64, u32)> = (0..acks.len() as u32)
+        let expected_events: Vec<(u64, u32)> = (0..acks.len() as u32)
             .filter(|number| number % PARTITIONS == partition)
             .map(|number| (acks[number as usize].offset.0, number))
             .collect();
-        assert_eq!(stored, expected, "partition {partition}");
+        assert_eq!(stored_events, expected_events, "partition {partition}");
     }
 }
 
@@ -81,11 +81,11 @@ async fn unreachable_leader_address_does_not_delay_events() {
             control.placement.set_leaders(|_| Some(2));
             control.placement.forwarded_batches = 0;
         }
-        let started = Instant::now();
+        let started_at = Instant::now();
         let client = client(&[nodes[0].endpoint()]);
         let publisher = client.publisher("s", small_batch_options()).await.unwrap();
         await_acks(send(&publisher, 0..2000).await).await;
-        assert!(started.elapsed() < MAX_FAILOVER_TIME, "{:?}", started.elapsed());
+        assert!(started_at.elapsed() < MAX_FAILOVER_TIME, "{:?}", started_at.elapsed());
         assert!(nodes[0].control.lock().placement.forwarded_batches > 0);
         assert_eq!(client.trouble(), None);
     }
@@ -108,13 +108,15 @@ async fn leader_changes_cause_only_retries() {
     for round in 0..8 {
         deliveries.extend(send(&publisher, round * 500..round * 500 + 300).await);
         // Simulate an election, and wait until a batch is rejected for lack of a leader.
-        let rejected_before = {
+        let rejections_before_election = {
             let mut control = nodes[0].control.lock();
             control.placement.set_leaders(|_| None);
             control.placement.leaderless_rejections
         };
         deliveries.extend(send(&publisher, round * 500 + 300..round * 500 + 500).await);
-        nodes[0].wait_until(|control| control.placement.leaderless_rejections > rejected_before).await;
+        nodes[0]
+            .wait_until(|control| control.placement.leaderless_rejections > rejections_before_election)
+            .await;
         nodes[0].control.lock().placement.set_leaders(|shard| Some(1 + (u32::from(shard) + round) % 2));
     }
     let acks = await_acks(deliveries).await;
@@ -137,8 +139,8 @@ async fn deduplicates_unacked_batches_of_crashed_node() {
         let pending_deliveries = send(&publisher, 400..2000).await;
         nodes[0].wait_until(|control| control.unanswered_batches >= 3).await;
         nodes[victim].kill();
-        let survivor = 2 - victim as u32;
-        nodes[0].control.lock().placement.set_leaders(|_| Some(survivor));
+        let surviving_node_id = 2 - victim as u32;
+        nodes[0].control.lock().placement.set_leaders(|_| Some(surviving_node_id));
         let acks = await_acks(flushed_deliveries.into_iter().chain(pending_deliveries).collect()).await;
         assert_stored(&nodes[0], &acks);
         let control = nodes[0].control.lock();
@@ -150,14 +152,14 @@ async fn deduplicates_unacked_batches_of_crashed_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandons_hung_node_after_leader_change() {
     let (nodes, _, publisher) = start_region(5).await;
-    let started = Instant::now();
+    let started_at = Instant::now();
     nodes[0].control.lock().placement.unresponsive_nodes.insert(1);
     let deliveries = send(&publisher, 0..1000).await;
     nodes[0].wait_until(|control| control.unanswered_batches >= 3).await;
     nodes[0].control.lock().placement.set_leaders(|_| Some(2));
     let acks = await_acks(deliveries).await;
     assert_stored(&nodes[0], &acks);
-    assert!(started.elapsed() < MAX_FAILOVER_TIME, "{:?}", started.elapsed());
+    assert!(started_at.elapsed() < MAX_FAILOVER_TIME, "{:?}", started_at.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -175,11 +177,11 @@ async fn subscription_resumes_on_another_node() {
         for round in 0..4u32 {
             let deliveries = send(&publisher, published_count..published_count + 500).await;
             published_count += 500;
-            // In the second round, kill a node halfway through the events just sent.
+            // In the second iteration, kill a node after half of the new events have been received.
             while received_count < published_count {
                 if round == 1 && received_count == published_count - 250 {
-                    let survivor = 2 - victim as u32;
-                    nodes[0].control.lock().placement.set_leaders(|_| Some(survivor));
+                    let surviving_node_id = 2 - victim as u32;
+                    nodes[0].control.lock().placement.set_leaders(|_| Some(surviving_node_id));
                     nodes[victim].kill();
                 }
                 let Item::Event(event) = consumer.next().await.unwrap() else { continue };
@@ -201,12 +203,12 @@ async fn subscription_resumes_on_another_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unary_calls_fail_over_to_reachable_node() {
     let (mut nodes, client, _publisher) = start_region(7).await;
-    let started = Instant::now();
+    let started_at = Instant::now();
     assert_eq!(client.admin().list_shards().await.unwrap().node, 1);
     nodes[0].kill();
     assert_eq!(client.admin().topology().await.unwrap().node, 2);
     nodes[0].restart();
     nodes[1].kill();
     assert_eq!(client.admin().topology().await.unwrap().node, 1);
-    assert!(started.elapsed() < MAX_FAILOVER_TIME);
+    assert!(started_at.elapsed() < MAX_FAILOVER_TIME);
 }

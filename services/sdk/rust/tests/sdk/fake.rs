@@ -34,7 +34,7 @@ async fn read(client: &Client, stream: &str, from: StartFrom, events: usize) -> 
     received
 }
 
-fn texts(events: &[ConsumedEvent]) -> Vec<&str> {
+fn value_texts(events: &[ConsumedEvent]) -> Vec<&str> {
     events.iter().map(|event| std::str::from_utf8(event.value.as_ref().unwrap()).unwrap()).collect()
 }
 
@@ -44,12 +44,12 @@ async fn reads_events_in_order_from_start_or_cursor() {
     let client = bus.client();
     publish(&client, "orders", &["a", "b", "c"]).await;
     let events = read(&bus.client(), "orders", StartFrom::Start, 3).await;
-    assert_eq!(texts(&events), ["a", "b", "c"]);
+    assert_eq!(value_texts(&events), ["a", "b", "c"]);
     assert_eq!(events[2].offset, Offset(2));
     let mut cursor = client.latest("orders").await.unwrap().cursor;
     let lane = events[1].lane;
     cursor.set(lane.origin, lane.partition, events[1].offset);
-    assert_eq!(texts(&read(&client, "orders", StartFrom::Cursor(cursor), 2).await), ["b", "c"]);
+    assert_eq!(value_texts(&read(&client, "orders", StartFrom::Cursor(cursor), 2).await), ["b", "c"]);
     let missing_stream = client.publisher("nowhere", PublisherOptions::default()).await;
     assert!(missing_stream.err().unwrap().to_string().contains("stream nowhere does not exist"));
 }
@@ -61,7 +61,7 @@ async fn handles_delayed_event_after_its_delay() {
     let settings = v1::QueueSettings { delay_ms: 600_000, ..v1::QueueSettings::default() };
     client.admin().put_queue("jobs", "later", settings, StartFrom::Start).await.unwrap();
     publish(&client, "jobs", &["a"]).await;
-    let started = Instant::now();
+    let started_at = Instant::now();
     let worker = client.queue_worker("jobs", "later", WorkerOptions::default());
     let stopper = worker.stopper();
     let result = worker.run(move |job: Job| {
@@ -74,7 +74,7 @@ async fn handles_delayed_event_after_its_delay() {
         }
     });
     result.await.unwrap();
-    let elapsed = started.elapsed();
+    let elapsed = started_at.elapsed();
     assert!(elapsed.abs_diff(12 * MINUTE) < MINUTE / 10, "{elapsed:?}");
     let group = client.admin().get_group("jobs", "later").await.unwrap();
     assert_eq!(group.lag.unwrap().events, 0, "it is done");
@@ -95,16 +95,17 @@ async fn reports_event_state_and_redrives_dead_letters() {
     assert!(!admin.put_queue("jobs", "work", settings, StartFrom::End).await.unwrap().1);
     publish(&client, "jobs", &["a", "b"]).await;
     let lane = read(&client, "jobs", StartFrom::Start, 1).await[0].lane;
-    let state = async |offset| admin.queued_event("jobs", "work", lane, Offset(offset)).await.unwrap();
-    assert_eq!(state(0).await.state(), State::Waiting);
+    let query_event_state =
+        async |offset| admin.queued_event("jobs", "work", lane, Offset(offset)).await.unwrap();
+    assert_eq!(query_event_state(0).await.state(), State::Waiting);
 
     let run_worker = |handler_fails: bool| {
         let worker = client.queue_worker("jobs", "work", WorkerOptions::default().concurrency(1));
         let stopper = worker.stopper();
         async move {
             let run = worker.run(move |job: Job| {
-                let is_last = job.value.as_deref() == Some(&b"b"[..]) || !handler_fails;
-                if is_last {
+                let is_last_job = job.value.as_deref() == Some(&b"b"[..]) || !handler_fails;
+                if is_last_job {
                     stopper.stop();
                 }
                 async move { if handler_fails { Err(JobError::retry("broken")) } else { Ok(()) } }
@@ -113,15 +114,18 @@ async fn reports_event_state_and_redrives_dead_letters() {
         }
     };
     run_worker(true).await;
-    let dead_letter = state(1).await;
+    let dead_letter = query_event_state(1).await;
     assert_eq!(
         (dead_letter.state(), dead_letter.tries, dead_letter.reason.as_str()),
         (State::Dead, 1, "broken")
     );
-    assert_eq!(texts(&read(&client, "jobs.work.dead", StartFrom::Start, 2).await), ["a", "b"]);
+    assert_eq!(value_texts(&read(&client, "jobs.work.dead", StartFrom::Start, 2).await), ["a", "b"]);
     assert_eq!(admin.redrive("jobs", "work", 1).await.unwrap().redriven, 1);
     run_worker(false).await;
-    assert_eq!((state(0).await.state(), state(1).await.state()), (State::Done, State::Dead));
+    assert_eq!(
+        (query_event_state(0).await.state(), query_event_state(1).await.state()),
+        (State::Done, State::Dead)
+    );
 }
 
 #[tokio::test]

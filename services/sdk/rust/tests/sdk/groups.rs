@@ -38,20 +38,20 @@ async fn join(server: &FakeServer, options: GroupOptions) -> GroupConsumer {
     client(&[server.endpoint()]).group_consumer("s", "billing", options).await.unwrap()
 }
 
-fn text(event: &GroupEvent) -> String {
+fn value_text(event: &GroupEvent) -> String {
     String::from_utf8(event.value.as_ref().unwrap().to_vec()).unwrap()
 }
 
 /// Reads `events` events, asserts that none repeats, and returns the count per partition.
 async fn count_by_partition(consumer: &mut GroupConsumer, events: usize) -> BTreeMap<u32, usize> {
     let mut seen_values = BTreeMap::new();
-    let mut counts = BTreeMap::new();
+    let mut counts_by_partition = BTreeMap::new();
     for _ in 0..events {
         let event = consumer.next().await.unwrap().unwrap();
-        assert_eq!(seen_values.insert(text(&event), ()), None, "{} came twice", text(&event));
-        *counts.entry(event.lane.partition.0).or_default() += 1;
+        assert_eq!(seen_values.insert(value_text(&event), ()), None, "{} came twice", value_text(&event));
+        *counts_by_partition.entry(event.lane.partition.0).or_default() += 1;
     }
-    counts
+    counts_by_partition
 }
 
 #[tokio::test]
@@ -147,8 +147,8 @@ async fn does_not_commit_lost_partitions() {
         last_event_by_partition.insert(event.lane.partition.0, event);
     }
     consumer.commit_event(&last_event_by_partition[&0]).await.unwrap();
-    let committed = server.committed_offset_sum("billing", 0);
-    assert_eq!(committed, last_event_by_partition[&0].offset.0 + 1, "of one origin");
+    let committed_offset_total = server.committed_offset_sum("billing", 0);
+    assert_eq!(committed_offset_total, last_event_by_partition[&0].offset.0 + 1, "of one origin");
     // Reassign partition 1 before this member is notified.
     server.assign(&[0]);
     let partitions = vec![Partition(1)];
@@ -180,7 +180,7 @@ async fn loses_partitions_after_session_timeout() {
     server.assign(&[0]);
     server.bus.hooks(|hooks| hooks.mutes_heartbeats = false);
     let event = next_task.await.unwrap().unwrap().unwrap();
-    assert_eq!(text(&event), "0/0/0", "nothing was committed");
+    assert_eq!(value_text(&event), "0/0/0", "nothing was committed");
     let heartbeats = server.bus.hooks(|hooks| hooks.heartbeats.clone());
     assert!(heartbeats.iter().skip(1).any(|heartbeat| heartbeat.wait_ms == 0 && heartbeat.holds.is_empty()));
 }

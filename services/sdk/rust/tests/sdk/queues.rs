@@ -23,7 +23,7 @@ fn worker(server: &FakeServer, options: WorkerOptions) -> QueueWorker {
     client(&[server.endpoint()]).queue_worker("s", "thumbnails", options)
 }
 
-fn text(event: &ConsumedEvent) -> String {
+fn value_text(event: &ConsumedEvent) -> String {
     String::from_utf8(event.value.as_ref().unwrap().to_vec()).unwrap()
 }
 
@@ -33,7 +33,7 @@ async fn reports_outcome_of_each_event() {
     let worker = worker(&server, WorkerOptions::default().concurrency(3));
     let stopper = worker.stopper();
     let run = worker.run(|job: Job| async move {
-        match text(&job).as_str() {
+        match value_text(&job).as_str() {
             "good" => assert_eq!(job.tries, 1),
             "never" => return Err(JobError::reject("it is no job")),
             "later" => return Err(JobError::retry("busy").after(Duration::from_secs(7))),
@@ -44,13 +44,13 @@ async fn reports_outcome_of_each_event() {
         }
         Ok(())
     });
-    let driver = async {
+    let drive_test = async {
         server.bus.until(|hooks| hooks.settlements.len() == 6).await;
         stopper.stop();
     };
-    let (result, ()) = tokio::join!(run, driver);
+    let (result, ()) = tokio::join!(run, drive_test);
     assert_eq!(result, Ok(()));
-    let give_back = |delay_ms, reason: &str| {
+    let nack_outcome = |delay_ms, reason: &str| {
         Outcome::GiveBack(v1::GiveBack { delay_ms, reason: reason.into(), untried: false })
     };
     let outcomes =
@@ -58,10 +58,10 @@ async fn reports_outcome_of_each_event() {
     let expected = [
         Outcome::Done(true),
         Outcome::Done(true),
-        give_back(None, "invalid digit found in string"),
+        nack_outcome(None, "invalid digit found in string"),
         Outcome::Reject("it is no job".into()),
-        give_back(Some(7000), "busy"),
-        give_back(None, "the handler panicked: a bug"),
+        nack_outcome(Some(7000), "busy"),
+        nack_outcome(None, "the handler panicked: a bug"),
     ];
     assert_eq!(outcomes, expected.map(Some));
     let receive_requests = server.bus.hooks(|hooks| hooks.receives.clone());
@@ -85,19 +85,19 @@ async fn stop_finishes_running_jobs_and_returns_the_rest() {
             }
         }
     });
-    let driver = async {
+    let drive_test = async {
         handler_started.notified().await;
         worker.stopper().stop();
         server.bus.until(|hooks| hooks.settlements.len() == 2).await;
         finish_permits.add_permits(1);
     };
-    let (result, ()) = tokio::join!(run, driver);
+    let (result, ()) = tokio::join!(run, drive_test);
     assert_eq!(result, Ok(()));
     assert_eq!(server.last_settlement("a"), Some(Outcome::Done(true)));
     for event in ["b", "c"] {
         let outcome = server.last_settlement(event);
         assert!(
-            matches!(&outcome, Some(Outcome::GiveBack(give_back)) if give_back.untried),
+            matches!(&outcome, Some(Outcome::GiveBack(nack_outcome)) if nack_outcome.untried),
             "{event}: {outcome:?}"
         );
     }
@@ -127,14 +127,14 @@ async fn cancels_handler_when_lease_is_lost() {
             }
         }
     });
-    let driver = async {
+    let drive_test = async {
         // Wait for two lease extensions before the lease is lost.
         server.bus.until(|hooks| hooks.settlements.len() == 2).await;
         server.bus.hooks(|hooks| hooks.loses_leases = true);
         handler_dropped.notified().await;
         worker.stopper().stop();
     };
-    let (result, ()) = tokio::join!(run, driver);
+    let (result, ()) = tokio::join!(run, drive_test);
     assert_eq!(result, Ok(()));
     let outcomes = server.settlement_outcomes();
     assert!(outcomes.iter().all(|outcome| *outcome == Outcome::ExtendMs(1000)), "{outcomes:?}");

@@ -62,8 +62,8 @@ async fn passes_shared_failover_scenarios() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scenarios/publishing");
     let mut scenario_count = 0;
     for file in std::fs::read_dir(dir).unwrap() {
-        let text = std::fs::read(file.unwrap().path()).unwrap();
-        run_scenario(serde_json::from_slice(&text).unwrap()).await;
+        let scenario_json = std::fs::read(file.unwrap().path()).unwrap();
+        run_scenario(serde_json::from_slice(&scenario_json).unwrap()).await;
         scenario_count += 1;
     }
     assert!(scenario_count > 0, "there are no scenarios");

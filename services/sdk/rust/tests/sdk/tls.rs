@@ -8,7 +8,10 @@ use crate::support::{FakeServer, client};
 use meridian_sdk::{
     ApiKey, ClientOptions, ConsumerOptions, Event, Item, PublisherOptions, SdkError, TlsOptions,
 };
-use meridian_tls::{Audience, Authority, CertificateNames, ServerTls, Subject, TlsFiles, Validity};
+use meridian_tls::{
+    CertificateAuthority, CertificateNames, CertificateSubject, ListenerAudience, ServerTls, TlsFiles,
+    Validity,
+};
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -19,25 +22,25 @@ const FAIL_FAST_LIMIT: Duration = Duration::from_secs(2);
 
 /// A CA, with its certificate in a file.
 struct Ca {
-    authority: Authority,
+    authority: CertificateAuthority,
     certificate_path: PathBuf,
 }
 
 impl Ca {
     fn new(dir: &TempDir, name: &str) -> Self {
-        let authority = Authority::new("example.com", Validity::lasting(HOUR)).unwrap();
+        let authority = CertificateAuthority::new("example.com", Validity::lasting(HOUR)).unwrap();
         let certificate_path =
             authority.certificate_and_key().write(dir.path(), name).unwrap().certificate.unwrap();
         Self { authority, certificate_path }
     }
 
-    fn issue(&self, name: &str, subject: &Subject, validity: Validity) -> TlsFiles {
+    fn issue(&self, name: &str, subject: &CertificateSubject, validity: Validity) -> TlsFiles {
         let dir = self.certificate_path.parent().unwrap();
         self.authority.issue(subject, validity).unwrap().write(dir, name).unwrap()
     }
 
     fn issue_for_server(&self, host: &str) -> TlsFiles {
-        self.issue(host, &Subject::Server(vec![host.to_owned()]), Validity::lasting(HOUR))
+        self.issue(host, &CertificateSubject::Server(vec![host.to_owned()]), Validity::lasting(HOUR))
     }
 }
 
@@ -50,7 +53,7 @@ struct TlsProxy {
 
 impl TlsProxy {
     async fn start(files: TlsFiles, region: &FakeServer) -> Self {
-        let tls = ServerTls::read(Audience::Clients, files, false).unwrap();
+        let tls = ServerTls::read(ListenerAudience::Clients, files, false).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, upstream, acceptor) = (listener.local_addr().unwrap(), region.address, tls.clone());
         let task = tokio::spawn(async move {
@@ -86,7 +89,8 @@ async fn publishes_and_consumes_over_tls() {
     let ca = Ca::new(&dir, "ca");
     let server_files = TlsFiles { ca: Some(ca.certificate_path.clone()), ..ca.issue_for_server("127.0.0.1") };
     let proxy = TlsProxy::start(server_files, &region).await;
-    let client_files = ca.issue("billing", &Subject::Service("billing".into()), Validity::lasting(HOUR));
+    let client_files =
+        ca.issue("billing", &CertificateSubject::Service("billing".into()), Validity::lasting(HOUR));
     let tls = TlsOptions::default().with_ca(&ca.certificate_path);
     let tls = tls.with_certificate(client_files.certificate.unwrap(), client_files.key.unwrap());
     // Setting a CA implies TLS, even for an endpoint without a scheme.
@@ -97,56 +101,60 @@ async fn publishes_and_consumes_over_tls() {
         publisher.send(Event::new(format!("{number}"))).await.unwrap().await.unwrap();
     }
     let mut consumer = client.consumer("s", ConsumerOptions::default()).unwrap();
-    let mut count = 0;
+    let mut event_count = 0;
     loop {
         match consumer.next().await.unwrap() {
-            Item::Event(_) => count += 1,
+            Item::Event(_) => event_count += 1,
             Item::Mark(mark) if mark.caught_up => break,
             _ => {}
         }
     }
-    assert_eq!(count, 100);
+    assert_eq!(event_count, 100);
 }
 
 #[tokio::test]
 async fn handshake_failures_are_explained_immediately() {
     let (dir, region) = (TempDir::new().unwrap(), FakeServer::start(71, 1));
     let (ca, other_ca) = (Ca::new(&dir, "ca"), Ca::new(&dir, "other"));
-    let trusting = |ca: &Ca| TlsOptions::default().with_ca(&ca.certificate_path);
+    let options_trusting = |ca: &Ca| TlsOptions::default().with_ca(&ca.certificate_path);
     let valid_proxy = TlsProxy::start(ca.issue_for_server("127.0.0.1"), &region).await;
-    let wrong_host = TlsProxy::start(ca.issue_for_server("db.example"), &region).await;
+    let wrong_host_proxy = TlsProxy::start(ca.issue_for_server("db.example"), &region).await;
     let an_hour_ago = std::time::SystemTime::now() - HOUR;
-    let server = Subject::Server(vec!["127.0.0.1".to_owned()]);
-    let expired =
+    let server = CertificateSubject::Server(vec!["127.0.0.1".to_owned()]);
+    let expired_certificate =
         ca.issue("old", &server, Validity { not_before: an_hour_ago - HOUR, not_after: an_hour_ago });
-    let expired = TlsProxy::start(expired, &region).await;
+    let expired_certificate = TlsProxy::start(expired_certificate, &region).await;
     let plaintext_endpoint = valid_proxy.endpoint().replace("https", "http");
     let tls_to_plain = region.endpoint().replace("http", "https");
 
     for (endpoint, tls, expected) in [
         (
             valid_proxy.endpoint(),
-            trusting(&other_ca),
+            options_trusting(&other_ca),
             "is signed by an unknown CA (checked against the CAs in",
         ),
         (valid_proxy.endpoint(), TlsOptions::default(), "--tls-ca"),
-        (wrong_host.endpoint(), trusting(&ca), "is for db.example, not for 127.0.0.1"),
-        (expired.endpoint(), trusting(&ca), "expired at"),
-        (tls_to_plain, trusting(&ca), "in plaintext"),
-        (plaintext_endpoint, trusting(&ca), "plaintext; use https://"),
+        (wrong_host_proxy.endpoint(), options_trusting(&ca), "is for db.example, not for 127.0.0.1"),
+        (expired_certificate.endpoint(), options_trusting(&ca), "expired at"),
+        (tls_to_plain, options_trusting(&ca), "in plaintext"),
+        (plaintext_endpoint, options_trusting(&ca), "plaintext; use https://"),
     ] {
         let (started, client) = (Instant::now(), client(&[endpoint]).with_tls(&tls).unwrap());
         let error = client.admin().list_streams().await.unwrap_err();
         assert!(matches!(&error, SdkError::Foreign { code, .. } if code.is_empty()), "{error:?}");
-        let text = error.to_string();
-        assert!(text.contains(expected) && !text.contains("transport error"), "{text}");
+        let error_message = error.to_string();
+        assert!(
+            error_message.contains(expected) && !error_message.contains("transport error"),
+            "{error_message}"
+        );
         let mut consumer = client.consumer("s", ConsumerOptions::default()).unwrap();
         assert!(consumer.next().await.unwrap_err().to_string().contains(expected));
-        assert!(started.elapsed() < FAIL_FAST_LIMIT, "{text}: after {:?}", started.elapsed());
+        assert!(started.elapsed() < FAIL_FAST_LIMIT, "{error_message}: after {:?}", started.elapsed());
     }
     // An untrusted node does not stop the client from trying the next one.
-    let two_node_client =
-        client(&[wrong_host.endpoint(), valid_proxy.endpoint()]).with_tls(&trusting(&ca)).unwrap();
+    let two_node_client = client(&[wrong_host_proxy.endpoint(), valid_proxy.endpoint()])
+        .with_tls(&options_trusting(&ca))
+        .unwrap();
     assert_eq!(two_node_client.admin().list_streams().await.unwrap().len(), 1);
 }
 
@@ -166,7 +174,8 @@ async fn revoked_certificate_fails_immediately() {
         ..ca.issue_for_server("127.0.0.1")
     };
     let proxy = TlsProxy::start(server_files, &region).await;
-    let client_files = ca.issue("billing", &Subject::Service("billing".into()), Validity::lasting(HOUR));
+    let client_files =
+        ca.issue("billing", &CertificateSubject::Service("billing".into()), Validity::lasting(HOUR));
     let certificate = client_files.certificate.unwrap();
     let tls = TlsOptions::default()
         .with_ca(&ca.certificate_path)

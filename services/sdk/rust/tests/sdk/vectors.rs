@@ -29,30 +29,30 @@ fn hex(bytes: &[u8]) -> String {
 
 fn decode_hex(hex: &Value) -> Option<Bytes> {
     let digits = hex.as_str()?;
-    let byte = |index| u8::from_str_radix(&digits[index..index + 2], 16).unwrap();
-    Some((0..digits.len()).step_by(2).map(byte).collect())
+    let parse_byte_at = |index| u8::from_str_radix(&digits[index..index + 2], 16).unwrap();
+    Some((0..digits.len()).step_by(2).map(parse_byte_at).collect())
 }
 
 fn load_events() -> Vec<Event> {
-    let header =
+    let parse_header =
         |pair: &Value| Header { key: pair[0].as_str().unwrap().to_owned(), value: decode_hex(&pair[1]) };
-    let event = |row: &Value| Event {
+    let parse_event = |row: &Value| Event {
         key: decode_hex(&row["key"]),
         value: decode_hex(&row["value"]),
-        headers: row["headers"].as_array().unwrap().iter().map(header).collect(),
+        headers: row["headers"].as_array().unwrap().iter().map(parse_header).collect(),
         timestamp: Timestamp(row["timestamp_ms"].as_u64().unwrap()),
     };
-    read_json(&vector_path("events.json")).as_array().unwrap().iter().map(event).collect()
+    read_json(&vector_path("events.json")).as_array().unwrap().iter().map(parse_event).collect()
 }
 
 fn cursor_from_json(lanes: &Value) -> Cursor {
     let mut cursor = Cursor::start(StreamId(lanes["stream"].as_u64().unwrap()));
     for lane in lanes["lanes"].as_array().unwrap() {
-        let number = |index: usize| lane[index].as_u64().unwrap();
-        let region = RegionId(u16::try_from(number(0)).unwrap());
-        let incarnation = Incarnation(u16::try_from(number(1)).unwrap());
-        let partition = Partition(u32::try_from(number(2)).unwrap());
-        cursor.set(Origin { region, incarnation }, partition, Offset(number(3)));
+        let number_at = |index: usize| lane[index].as_u64().unwrap();
+        let region = RegionId(u16::try_from(number_at(0)).unwrap());
+        let incarnation = Incarnation(u16::try_from(number_at(1)).unwrap());
+        let partition = Partition(u32::try_from(number_at(2)).unwrap());
+        cursor.set(Origin { region, incarnation }, partition, Offset(number_at(3)));
     }
     cursor
 }
@@ -68,7 +68,8 @@ fn build_vectors(events: &[Event]) -> Value {
     keys.sort();
     keys.dedup();
     let partition_row = |key: &&Bytes| {
-        let partitions = [1, 4, 7, 1024].map(|count| json!([count, partition_for_key(key, count).0]));
+        let partitions = [1, 4, 7, 1024]
+            .map(|partition_count| json!([partition_count, partition_for_key(key, partition_count).0]));
         json!({ "key": hex(key), "among": partitions })
     };
     let lanes = json!({ "stream": 7, "lanes": [[1, 1, 0, 5], [1, 1, 3, 4_294_967_296_u64], [2, 3, 1, 9]] });
@@ -97,8 +98,8 @@ fn clients_agree_on_shared_vectors() {
         }
         for row in vectors["partitions"].as_array().unwrap() {
             for pair in row["among"].as_array().unwrap() {
-                let count = u32::try_from(pair[0].as_u64().unwrap()).unwrap();
-                let partition = partition_for_key(&decode_hex(&row["key"]).unwrap(), count);
+                let partition_count = u32::try_from(pair[0].as_u64().unwrap()).unwrap();
+                let partition = partition_for_key(&decode_hex(&row["key"]).unwrap(), partition_count);
                 assert_eq!(u64::from(partition.0), pair[1].as_u64().unwrap(), "{row} of {client}");
             }
         }

@@ -50,7 +50,7 @@ async fn detects_unresponsive_node_while_other_partition_backs_off() {
     publisher.send(event_for(1)).await.unwrap().await.unwrap();
     let reject_partition_zero = Some(Duration::from_secs(30));
     server.set_faults(Faults { reject_partition_zero, drop_requests: true, ..Faults::default() });
-    let _paused = publisher.send(event_for(0)).await.unwrap();
+    let _rejected_delivery = publisher.send(event_for(0)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     let unanswered_delivery = publisher.send(event_for(1)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
@@ -97,13 +97,13 @@ async fn dropped_publishers_leave_no_connection() {
 
 /// Counts the established TCP connections to a loopback port.
 fn established_connections(port: u16) -> usize {
-    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let tcp_table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let remote_address = format!("0100007F:{port:04X}");
-    let is_match = |line: &&str| {
+    let is_established_to_port = |line: &&str| {
         let mut columns = line.split_whitespace().skip(2);
         columns.next() == Some(&remote_address) && columns.next() == Some("01")
     };
-    table.lines().filter(is_match).count()
+    tcp_table.lines().filter(is_established_to_port).count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -88,13 +88,13 @@ async fn load_ledger(
     invoice: &v1::Invoice,
     on_entry: &mut dyn FnMut(LedgerEvent),
 ) -> Result<Ledger, Failure> {
-    let cut = invoice.cut.clone().unwrap_or_default();
-    meridian_sinks::build_ledger(client, Some(&cut), on_entry).await.map_err(crate::sink::to_failure)
+    let usage_cut = invoice.cut.clone().unwrap_or_default();
+    meridian_sinks::build_ledger(client, Some(&usage_cut), on_entry).await.map_err(crate::sink::to_failure)
 }
 
 /// Runs `invoice replay`.
 pub async fn replay(Replay { invoice_selector, options }: Replay) -> Outcome {
-    let client = options.connection.client_in(options.region.clone())?;
+    let client = options.connection.client_in_region(options.region.clone())?;
     let admin = client.admin();
     let sealed_invoice = selector::fetch_sealed(&admin, &invoice_selector.to_ref()).await?;
     let report = if options.at_node {
@@ -111,12 +111,12 @@ pub async fn replay(Replay { invoice_selector, options }: Replay) -> Outcome {
             "sealed_digest": report.sealed_digest, "replayed_digest": report.replayed_digest, "differences": report.differences,
         }))?;
     } else {
-        output::text(replay_page(&sealed_invoice, &report, options.at_node).text())?;
+        output::text(render_replay(&sealed_invoice, &report, options.at_node).text())?;
     }
     Ok(if is_identical { Exit::Ok } else { Exit::CheckFailed })
 }
 
-fn replay_page(sealed_invoice: &v1::Invoice, report: &v1::CheckInvoiceResponse, at_node: bool) -> Page {
+fn render_replay(sealed_invoice: &v1::Invoice, report: &v1::CheckInvoiceResponse, at_node: bool) -> Page {
     let mut page = Page::default();
     let (location, frames) =
         (if at_node { "on a node" } else { "locally" }, human::pluralise(report.frames, "usage frame"));
@@ -134,7 +134,7 @@ fn replay_page(sealed_invoice: &v1::Invoice, report: &v1::CheckInvoiceResponse, 
 
 /// Runs `invoice explain`.
 pub async fn explain(Explain { invoice_selector, line, limit, after, options }: Explain) -> Outcome {
-    let client = options.connection.client_in(options.region.clone())?;
+    let client = options.connection.client_in_region(options.region.clone())?;
     let (admin, invoice_ref) = (client.admin(), invoice_selector.to_ref());
     let invoice =
         selector::fetch(&admin, &invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
@@ -151,17 +151,17 @@ pub async fn explain(Explain { invoice_selector, line, limit, after, options }: 
         // Read the usage stream twice, because only the complete ledger shows which organisation a frame belongs to,
         // and keeping all frames would take too much memory.
         let ledger = load_ledger(&client, &invoice, &mut |_| {}).await?;
-        let mut explanation =
+        let mut line_explainer =
             LineExplainer::new(&ledger, &invoice, &request).map_err(|error| to_failure(error.into()))?;
         drop(ledger);
-        let second_pass =
-            load_ledger(&client, &invoice, &mut |entry| explanation.on_ledger_entry(entry)).await?;
-        explanation.finish(&second_pass)
+        let second_pass_ledger =
+            load_ledger(&client, &invoice, &mut |entry| line_explainer.on_ledger_entry(entry)).await?;
+        line_explainer.finish(&second_pass_ledger)
     };
     if options.json {
         output::json(&to_json(&response))
     } else {
-        output::text(explain_page(&invoice, &response).text())
+        output::text(render_line_explanation(&invoice, &response).text())
     }?;
     if !options.json && !response.next_page_token.is_empty() {
         eprintln!("to see more frames, add --after {}", human::escape(&response.next_page_token));
@@ -177,7 +177,7 @@ fn frames_match_line(response: &v1::ListLineFramesResponse) -> bool {
     })
 }
 
-fn explain_page(invoice: &v1::Invoice, response: &v1::ListLineFramesResponse) -> Page {
+fn render_line_explanation(invoice: &v1::Invoice, response: &v1::ListLineFramesResponse) -> Page {
     let (mut page, line) = (Page::default(), response.line.clone().unwrap_or_default());
     page.line(format_args!("{}\n", page::title(invoice)));
     page::add_lines_table(&mut page, std::slice::from_ref(&line), &invoice.currency);
@@ -189,8 +189,9 @@ fn explain_page(invoice: &v1::Invoice, response: &v1::ListLineFramesResponse) ->
     }
     let unit = line.meter.parse::<meridian_rating::Meter>().map_or("counted", |meter| meter.unit());
     let rows = response.frames.iter().cloned().map(|frame| {
-        // A row that no frame contributed, such as a day moved to another organisation, has no stream position.
-        let position = frame.origin.map(|origin| {
+        // A table row that does not come from a usage frame has no stream position. An example is a day of usage that
+        // was moved to another organisation.
+        let position_cells = frame.origin.map(|origin| {
             let incarnation_suffix =
                 if origin.incarnation > 1 { format!("@{}", origin.incarnation) } else { String::new() };
             [
@@ -199,8 +200,8 @@ fn explain_page(invoice: &v1::Invoice, response: &v1::ListLineFramesResponse) ->
                 timestamp::format_utc(frame.window_ms),
             ]
         });
-        let details = [frame.tenant, frame.stream, frame.counted, frame.source];
-        position.unwrap_or_default().into_iter().chain(details).collect()
+        let detail_cells = [frame.tenant, frame.stream, frame.counted, frame.source];
+        position_cells.unwrap_or_default().into_iter().chain(detail_cells).collect()
     });
     let columns = [
         Text("region"),
@@ -212,13 +213,13 @@ fn explain_page(invoice: &v1::Invoice, response: &v1::ListLineFramesResponse) ->
         Text("source"),
     ];
     table::append(&mut page, &columns, rows);
-    let verdict = if frames_match_line(response) {
+    let match_text = if frames_match_line(response) {
         "which matches the line".to_owned()
     } else {
         format!("MISMATCH: the line has {}", line.counted)
     };
     page.line(human::escape(&format!(
-        "sum of {}: {} {unit}, {verdict}",
+        "sum of {}: {} {unit}, {match_text}",
         human::pluralise(response.count, "row"),
         response.counted
     )));
@@ -251,13 +252,13 @@ mod tests {
             ..Default::default()
         };
         let mut report = v1::CheckInvoiceResponse { frames: 1200, ..Default::default() };
-        let page = replay_page(&sealed_invoice, &report, false);
+        let page = render_replay(&sealed_invoice, &report, false);
         assert!(
             page.text().contains("locally from 1,200 usage frames")
                 && page.text().ends_with("identical: 1.50 EUR\n")
         );
         report.differences.push("line 2: 1.40 and 1.50".into());
-        let page = replay_page(&sealed_invoice, &report, true);
+        let page = render_replay(&sealed_invoice, &report, true);
         assert!(
             page.text().contains("on a node") && page.text().ends_with("DIFFERS: line 2: 1.40 and 1.50\n")
         );
@@ -280,17 +281,18 @@ mod tests {
             counted: "70".into(),
             ..Default::default()
         };
-        let text = |response: &v1::ListLineFramesResponse| {
-            explain_page(&v1::Invoice::default(), response).text().to_owned()
+        let render_explanation = |response: &v1::ListLineFramesResponse| {
+            render_line_explanation(&v1::Invoice::default(), response).text().to_owned()
         };
         assert!(
-            text(&response).contains("      10 free\n")
-                && text(&response).ends_with("sum of 1 row: 70 bytes, which matches the line\n")
+            render_explanation(&response).contains("      10 free\n")
+                && render_explanation(&response)
+                    .ends_with("sum of 1 row: 70 bytes, which matches the line\n")
         );
         response.counted = "69".into();
         assert!(
             !frames_match_line(&response)
-                && text(&response).ends_with("69 bytes, MISMATCH: the line has 70\n")
+                && render_explanation(&response).ends_with("69 bytes, MISMATCH: the line has 70\n")
         );
         let credit = v1::ListLineFramesResponse {
             line: Some(v1::InvoiceLine::default()),
@@ -299,7 +301,7 @@ mod tests {
         };
         assert!(
             frames_match_line(&credit)
-                && text(&credit).ends_with("no usage frames contribute to this line\n")
+                && render_explanation(&credit).ends_with("no usage frames contribute to this line\n")
         );
     }
 }

@@ -118,7 +118,7 @@ impl OutputArgs {
             }
             None if format != Format::Unspecified => output::file(file)?,
             None if self.json => output::json(&page::detail_json(invoice, credit_notes))?,
-            None => output::text(page::detail_page(invoice, credit_notes).text())?,
+            None => output::text(page::render_details(invoice, credit_notes).text())?,
         }
         Ok(Exit::Ok)
     }
@@ -142,9 +142,14 @@ mod tests {
 
     #[test]
     fn infers_format_from_extension_unless_given() {
-        let format_for = |name| format(None, Some(name), true);
+        let infer_format = |name| format(None, Some(name), true);
         assert_eq!(
-            [format_for("March.PDF"), format_for("a.csv"), format_for("a.focus.csv"), format_for("a.txt")],
+            [
+                infer_format("March.PDF"),
+                infer_format("a.csv"),
+                infer_format("a.focus.csv"),
+                infer_format("a.txt")
+            ],
             [Some(Format::Pdf), Some(Format::Csv), Some(Format::Focus), None]
         );
         assert_eq!(format(Some(FileFormat::Focus), Some("a.csv"), true), Some(Format::Focus));

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use self::export::OutputArgs;
 use self::selector::InvoiceSelector;
 use super::common::{
-    ConfirmArgs, ConnectionArgs, ResourceName, check_empty_list, to_failure, with_suggestions,
+    ConfirmArgs, ConnectionArgs, ResourceName, check_organisation_exists, to_failure, with_suggestions,
 };
 use super::text;
 
@@ -143,7 +143,7 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Preview(Preview { organisation, month, is_final, output_args, connection }) => {
             let (admin, invoice_ref) = (connection.admin()?, selector::ref_for_month(&organisation, month));
-            let exit = if is_final {
+            let exit_code = if is_final {
                 Box::pin(output_args.preview_final(&admin, &invoice_ref)).await?
             } else {
                 output_args.fetch_and_write(&admin, &invoice_ref).await?
@@ -152,7 +152,7 @@ pub async fn run(command: Command) -> Outcome {
             let request = v1::GetCostRequest { organisation, month: invoice_ref.month, ..Default::default() };
             let exclusion_reasons = admin.cost(request).await.map(|cost| cost.left_out).unwrap_or_default();
             exclusion_reasons.iter().for_each(|reason| eprintln!("not included: {}", human::escape(reason)));
-            Ok(exit)
+            Ok(exit_code)
         }
         Command::Show(Show { invoice_selector, output_args, connection }) => {
             output_args.fetch_and_write(&connection.admin()?, &invoice_selector.to_ref()).await
@@ -169,11 +169,12 @@ async fn seal(
     Seal { organisation, month, early, is_final, json, confirmation, connection }: Seal,
 ) -> Outcome {
     let admin = connection.admin()?;
-    let description = organisation.as_ref().map_or("the invoices of all organisations".to_owned(), |name| {
-        format!("the {}invoice of {name}", if is_final { "final " } else { "" })
-    });
+    let invoices_description =
+        organisation.as_ref().map_or("the invoices of all organisations".to_owned(), |name| {
+            format!("the {}invoice of {name}", if is_final { "final " } else { "" })
+        });
     confirmation.confirm(&format!(
-        "seal {description} for {month}? A sealed invoice cannot be changed, only corrected with a credit note."
+        "seal {invoices_description} for {month}? A sealed invoice cannot be changed, only corrected with a credit note."
     ))?;
     let organisation = organisation.unwrap_or_default();
     let mut request =
@@ -194,7 +195,7 @@ async fn seal(
             &json!({ "sealed": sealed_json, "sealed_before": response.sealed_before, "left_out": response.left_out }),
         )?;
     } else if !response.sealed.is_empty() {
-        output::text(page::list_page(&response.sealed).text())?;
+        output::text(page::render_list(&response.sealed).text())?;
     }
     if !response.sealed_before.is_empty() {
         eprintln!("already sealed: {}", response.sealed_before.join(", "));
@@ -209,16 +210,16 @@ async fn list(List { organisation, month, json, connection }: List) -> Outcome {
     let (admin, organisation) = (connection.admin()?, organisation.unwrap_or_default());
     let request = v1::ListInvoicesRequest {
         organisation: organisation.clone(),
-        month: text::month_param(month),
+        month: text::format_month_param(month),
         ..Default::default()
     };
     let invoices = admin.list_invoices(request).await.map_err(to_failure)?;
     if month.is_none() {
-        check_empty_list(&admin, &organisation, &invoices).await?;
+        check_organisation_exists(&admin, &organisation, &invoices).await?;
     }
     match json {
         true => invoices.iter().try_for_each(|invoice| output::json(&page::summary_json(invoice)))?,
-        false => output::text(page::list_page(&invoices).text())?,
+        false => output::text(page::render_list(&invoices).text())?,
     }
     Ok(Exit::Ok)
 }
@@ -236,14 +237,14 @@ async fn credit(
         "credit {amount_text} of {line_text}{}? A credit note cannot be undone.",
         page::title(&invoice)
     ))?;
-    let is_remainder = amount.is_none();
+    let credits_remaining_amount = amount.is_none();
     let (amount, line) = (amount.unwrap_or_default(), line.unwrap_or(0));
     let request = v1::CreateCreditNoteRequest { invoice: invoice.number, amount, line, reason };
     let response = admin.create_credit_note(request).await.map_err(to_failure)?;
     let credit_note = response.credit_note.unwrap_or_default();
     if !response.created {
         eprintln!("{} already exists", page::title(&credit_note));
-    } else if line != 0 && is_remainder {
+    } else if line != 0 && credits_remaining_amount {
         eprintln!(
             "credited the part of invoice line {line} that had not been credited yet, up to the \
              invoice's remaining amount"
@@ -252,7 +253,7 @@ async fn credit(
     if json {
         output::json(&page::summary_json(&credit_note))
     } else {
-        output::text(page::list_page(&[credit_note]).text())
+        output::text(page::render_list(&[credit_note]).text())
     }?;
     Ok(Exit::Ok)
 }

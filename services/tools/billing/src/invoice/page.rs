@@ -11,7 +11,7 @@ use crate::text;
 /// Returns a title with the invoice's number (or "draft"), organisation and month.
 pub fn title(invoice: &v1::Invoice) -> String {
     let v1::Invoice { number, organisation, month, .. } = invoice;
-    let label = match invoice.kind() {
+    let document_name = match invoice.kind() {
         _ if number.is_empty() && invoice.is_final => "draft final invoice".to_owned(),
         _ if number.is_empty() => "draft invoice".to_owned(),
         invoice::Kind::CreditNote => format!("credit note {number}"),
@@ -19,13 +19,13 @@ pub fn title(invoice: &v1::Invoice) -> String {
         _ => format!("invoice {number}"),
     };
     if number.is_empty() {
-        return human::escape(&format!("{label} for {organisation}, {month}"));
+        return human::escape(&format!("{document_name} for {organisation}, {month}"));
     }
-    human::escape(&format!("{label} of {organisation} for {month}"))
+    human::escape(&format!("{document_name} of {organisation} for {month}"))
 }
 
 /// Formats a full invoice with its credit notes.
-pub fn detail_page(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
+pub fn render_details(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
     let mut page = Page::default();
     page.line(title(invoice));
     let early_suffix = if invoice.early { ", before the end of the month" } else { "" };
@@ -92,7 +92,7 @@ pub fn add_lines_table(page: &mut Page, lines: &[v1::InvoiceLine], currency: &st
 }
 
 /// Formats a table with one row per invoice.
-pub fn list_page(invoices: &[v1::Invoice]) -> Page {
+pub fn render_list(invoices: &[v1::Invoice]) -> Page {
     let rows = invoices.iter().cloned().map(|row| {
         let sealed_at_text = timestamp::format_utc(row.sealed_at_ms);
         vec![row.number, row.organisation, row.month, row.total, row.currency, sealed_at_text, row.corrects]
@@ -126,14 +126,14 @@ pub fn summary_json(invoice: &v1::Invoice) -> Value {
 
 /// Returns a full invoice with its credit notes as JSON.
 pub fn detail_json(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Value {
-    let tenant = |row: &v1::InvoiceTenant| json!({ "id": row.id, "name": row.name, "labels": row.labels, "amount": row.amount });
-    let lane = |lane: &v1::UsageCutLane| json!({ "origin": lane.origin.map(origin_json), "end": lane.end });
-    let mut value = summary_json(invoice);
-    value["lines"] = invoice.lines.iter().map(line_json).collect();
-    value["tenants"] = invoice.tenants.iter().map(tenant).collect();
-    value["cut"] = invoice.cut.iter().flat_map(|cut| &cut.lanes).map(lane).collect();
-    value["credit_notes"] = credit_notes.iter().map(summary_json).collect();
-    value
+    let tenant_to_json = |row: &v1::InvoiceTenant| json!({ "id": row.id, "name": row.name, "labels": row.labels, "amount": row.amount });
+    let lane_to_json = |lane_to_json: &v1::UsageCutLane| json!({ "origin": lane_to_json.origin.map(origin_json), "end": lane_to_json.end });
+    let mut invoice_json = summary_json(invoice);
+    invoice_json["lines"] = invoice.lines.iter().map(line_json).collect();
+    invoice_json["tenants"] = invoice.tenants.iter().map(tenant_to_json).collect();
+    invoice_json["cut"] = invoice.cut.iter().flat_map(|cut| &cut.lanes).map(lane_to_json).collect();
+    invoice_json["credit_notes"] = credit_notes.iter().map(summary_json).collect();
+    invoice_json
 }
 
 /// Returns the origin of a `system/usage` lane as JSON.
@@ -158,13 +158,13 @@ mod tests {
 
     #[test]
     fn title_marks_final_invoice() {
-        let invoice = v1::Invoice { number: "INV-000001".into(), is_final: true, ..draft() };
+        let invoice = v1::Invoice { number: "INV-000001".into(), is_final: true, ..sample_draft_invoice() };
         assert!(title(&invoice).starts_with("final invoice INV-000001 "), "{}", title(&invoice));
-        let preview = v1::Invoice { is_final: true, ..draft() };
+        let preview = v1::Invoice { is_final: true, ..sample_draft_invoice() };
         assert!(title(&preview).starts_with("draft final invoice for "), "{}", title(&preview));
     }
 
-    fn draft() -> v1::Invoice {
+    fn sample_draft_invoice() -> v1::Invoice {
         let line = v1::InvoiceLine {
             number: 1,
             kind: v1::invoice_line::Kind::Usage.into(),
@@ -200,26 +200,26 @@ LINE  ITEM     FROM        THROUGH     QUANTITY  UNIT   EUR
    1  Ingress  2024-03-01  2024-03-31       1.5  GiB   0.15
 total: 0.15 EUR
 ";
-        assert_eq!(detail_page(&draft(), &[]).text(), expected);
+        assert_eq!(render_details(&sample_draft_invoice(), &[]).text(), expected);
     }
 
     #[test]
     fn sealed_invoice_shows_number_and_credit_notes() {
-        let sealed = v1::Invoice {
+        let sealed_invoice = v1::Invoice {
             number: "INV-000001".into(),
             sealed_at_ms: 1_709_553_600_000,
             early: true,
-            ..draft()
+            ..sample_draft_invoice()
         };
         let kind = invoice::Kind::CreditNote.into();
-        let notes = [v1::Invoice {
+        let credit_notes = [v1::Invoice {
             number: "CN-000001".into(),
             kind,
             total: "-0.05".into(),
             reason: "a\nb".into(),
-            ..draft()
+            ..sample_draft_invoice()
         }];
-        let page = detail_page(&sealed, &notes);
+        let page = render_details(&sealed_invoice, &credit_notes);
         for part in [
             "invoice INV-000001 of acme",
             "12:00:00Z, before the end of the month",
@@ -227,7 +227,7 @@ total: 0.15 EUR
         ] {
             assert!(page.text().contains(part), "{part}: {}", page.text());
         }
-        let json = detail_json(&sealed, &notes);
+        let json = detail_json(&sealed_invoice, &credit_notes);
         assert_eq!(
             [&json["kind"], &json["lines"][0]["kind"], &json["credit_notes"][0]["kind"]],
             ["invoice", "usage", "credit_note"]

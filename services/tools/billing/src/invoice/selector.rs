@@ -24,7 +24,7 @@ impl InvoiceSelector {
     /// Converts the arguments to a request reference. With `--month`, the argument is always treated as an organisation
     /// name.
     pub fn to_ref(&self) -> v1::InvoiceRef {
-        match parse_number(&self.invoice).filter(|_| self.month.is_none()) {
+        match parse_invoice_number(&self.invoice).filter(|_| self.month.is_none()) {
             Some(number) => v1::InvoiceRef { number, ..Default::default() },
             None => ref_for_month(&self.invoice, self.month),
         }
@@ -36,15 +36,16 @@ pub fn ref_for_month(organisation: &str, month: Option<Month>) -> v1::InvoiceRef
     v1::InvoiceRef {
         number: String::new(),
         organisation: organisation.to_owned(),
-        month: text::month_param(month),
+        month: text::format_month_param(month),
     }
 }
 
 /// Normalises an invoice or credit note number, such as `inv-7` to `INV-000007`.
-fn parse_number(text: &str) -> Option<String> {
-    let (kind, digits) = text.split_once('-')?;
-    let kind = ["INV", "CN"].into_iter().find(|prefix| prefix.eq_ignore_ascii_case(kind))?;
-    Some(format!("{kind}-{:06}", digits.parse::<u64>().ok()?))
+fn parse_invoice_number(text: &str) -> Option<String> {
+    let (number_prefix, digits) = text.split_once('-')?;
+    let number_prefix =
+        ["INV", "CN"].into_iter().find(|prefix| prefix.eq_ignore_ascii_case(number_prefix))?;
+    Some(format!("{number_prefix}-{:06}", digits.parse::<u64>().ok()?))
 }
 
 /// Fetches an invoice in the given format.

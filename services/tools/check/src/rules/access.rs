@@ -15,19 +15,19 @@ const CERT_EXPIRY_PROBLEM_THRESHOLD: Duration = Duration::from_secs(24 * 3600);
 
 pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
     let check_node = |node: &NodeFacts| {
-        let condition = node.condition()?;
+        let condition = node.runtime_condition()?;
         // Use the node's own clock, since the node validates certificates against it.
         let node_now_ms = condition.answered_at_ms;
         // Nodes also reject expired certificates. Exclude those here, because `check_expiry` reports them.
-        let is_rejected = |certificate: &&CertificateEnd| {
+        let is_rejected_but_unexpired = |certificate: &&CertificateEnd| {
             !certificate.refusal.is_empty() && certificate.expires_at_ms > node_now_ms
         };
         if let Some(CertificateEnd { listener, refusal, .. }) =
-            condition.certificates.iter().find(is_rejected)
+            condition.certificates.iter().find(is_rejected_but_unexpired)
         {
             let message = format!("the certificate of the {listener} listener is rejected: {refusal}");
             let finding = Finding::new(Check::Certificates, Verdict::Problem, message)
-                .at_node(&node.info.region, node.info.id);
+                .at_node(&node.topology_entry.region, node.topology_entry.id);
             return Some(finding.with_advice(
                 "Replace the certificate files; the node reloads them automatically",
                 "docs/operate/tls.md#rotate-certificates",
@@ -47,18 +47,18 @@ fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, node_now_ms: u64
         time_to_expiry if time_to_expiry < CERT_EXPIRY_WARNING_THRESHOLD => Verdict::Warning,
         _ => Verdict::Ok,
     };
-    let kind = if certificate.is_ca { "CA" } else { "certificate" };
+    let certificate_kind = if certificate.is_ca { "CA" } else { "certificate" };
     let (listener, expires_at) = (&certificate.listener, timestamp::format_utc(certificate.expires_at_ms));
     let message = if time_to_expiry.is_zero() {
-        format!("the {kind} of the {listener} listener expired at {expires_at}")
+        format!("the {certificate_kind} of the {listener} listener expired at {expires_at}")
     } else {
         format!(
-            "the {kind} of the {listener} listener expires in {}, at {expires_at}",
+            "the {certificate_kind} of the {listener} listener expires in {}, at {expires_at}",
             human::approx_time(time_to_expiry)
         )
     };
     Finding::new(Check::Certificates, verdict, message)
-        .at_node(&node.info.region, node.info.id)
+        .at_node(&node.topology_entry.region, node.topology_entry.id)
         .with_measurement(
             time_to_expiry.as_secs_f64(),
             CERT_EXPIRY_WARNING_THRESHOLD.as_secs_f64(),
@@ -87,14 +87,15 @@ pub fn check_listeners(facts: &ClusterFacts) -> Vec<Finding> {
         };
         let finding = |(verdict, details, advice, manual)| {
             Finding::new(Check::Access, verdict, details)
-                .at_node(&node.info.region, node.info.id)
+                .at_node(&node.topology_entry.region, node.topology_entry.id)
                 .with_advice(advice, manual)
         };
         let findings: Vec<Finding> = details.into_iter().map(finding).collect();
         if findings.is_empty() {
             let details = "all non-loopback listeners use TLS, and clients must authenticate";
             return vec![
-                Finding::new(Check::Access, Verdict::Ok, details).at_node(&node.info.region, node.info.id),
+                Finding::new(Check::Access, Verdict::Ok, details)
+                    .at_node(&node.topology_entry.region, node.topology_entry.id),
             ];
         }
         findings
@@ -109,9 +110,9 @@ fn find_insecure_settings(settings: &NodeConfig) -> Vec<(Verdict, String, &'stat
         let mut listeners = listen.named_addresses().into_iter();
         listeners.any(|(name, address)| name == listener && !address.ip().is_loopback())
     };
-    let client_listener = ["client", "kafka"].into_iter().find(|listener| is_exposed(listener));
+    let exposed_client_listener = ["client", "kafka"].into_iter().find(|listener| is_exposed(listener));
     let mut insecure_settings = Vec::new();
-    if let Some(listener) = client_listener.filter(|_| !auth.required) {
+    if let Some(listener) = exposed_client_listener.filter(|_| !auth.required) {
         let address = listen.kafka.filter(|_| listener == "kafka").unwrap_or(listen.client);
         insecure_settings.push((
             Verdict::Problem,
@@ -120,7 +121,7 @@ fn find_insecure_settings(settings: &NodeConfig) -> Vec<(Verdict, String, &'stat
             "docs/operate/security.md#enable-authentication-on-a-running-cluster",
         ));
     }
-    if client_listener.is_some() && !tls.requires_tls("client") {
+    if exposed_client_listener.is_some() && !tls.requires_tls("client") {
         let message = match tls.effective_client_mode() {
             Some(_) => "the client listener also accepts plaintext connections",
             None => "the client listener has no certificate: events and API keys are sent unencrypted",

@@ -15,12 +15,13 @@ const SKEW_PROBLEM_THRESHOLD: Duration = Duration::from_secs(60);
 
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let mut clocks: Vec<(&NodeFacts, ClockReading)> =
-        facts.nodes.iter().filter_map(|node| Some((node, node.report()?.clock?))).collect();
-    clocks.sort_by_key(|(node, clock)| (clock.ahead_ms, node.info.id));
+        facts.nodes.iter().filter_map(|node| Some((node, node.report()?.clock_reading?))).collect();
+    clocks.sort_by_key(|(node, clock)| (clock.ahead_ms, node.topology_entry.id));
     let Some((median_node, median_clock)) = clocks.get(clocks.len().saturating_sub(1) / 2).copied() else {
         return Vec::new();
     };
-    let other_clocks = clocks.iter().filter(|(node, _)| node.info.id != median_node.info.id);
+    let other_clocks =
+        clocks.iter().filter(|(node, _)| node.topology_entry.id != median_node.topology_entry.id);
     other_clocks
         .map(|(node, clock)| compare_with_median(facts, node, *clock, median_node, median_clock))
         .collect()
@@ -40,17 +41,17 @@ fn compare_with_median(
     let min_skew = skew.saturating_sub(Duration::from_millis(uncertainty_ms));
     let message = format!(
         "clock is {} {} node {} (uncertainty {})",
-        human::time(skew),
+        human::format_duration(skew),
         if clock_offset_ms < 0 { "behind" } else { "ahead of" },
-        facts.node_names.label(median_node.info.id),
-        human::time(Duration::from_millis(uncertainty_ms)),
+        facts.node_names.label(median_node.topology_entry.id),
+        human::format_duration(Duration::from_millis(uncertainty_ms)),
     );
     Finding::new(
         Check::Clocks,
         threshold_verdict(min_skew, SKEW_WARNING_THRESHOLD, SKEW_PROBLEM_THRESHOLD),
         message,
     )
-    .at_node(&node.info.region, node.info.id)
+    .at_node(&node.topology_entry.region, node.topology_entry.id)
     .with_measurement(min_skew.as_secs_f64(), SKEW_WARNING_THRESHOLD.as_secs_f64(), "seconds")
     .with_advice(
         "Synchronise the clocks of all machines with chrony or systemd-timesyncd",

@@ -22,10 +22,10 @@ pub fn check_sync_latency(facts: &ClusterFacts) -> Vec<Finding> {
 }
 
 fn check_node_sync_latency(node: &NodeFacts) -> Option<Finding> {
-    let condition = node.condition()?;
+    let condition = node.runtime_condition()?;
     let finding = |verdict, message| {
-        let finding =
-            Finding::new(Check::DiskSync, verdict, message).at_node(&node.info.region, node.info.id);
+        let finding = Finding::new(Check::DiskSync, verdict, message)
+            .at_node(&node.topology_entry.region, node.topology_entry.id);
         finding.with_advice("Use a dedicated local SSD", "docs/operate/configuration.md#recommended-settings")
     };
     let Some(syncs) = &condition.disk_syncs else {
@@ -34,9 +34,9 @@ fn check_node_sync_latency(node: &NodeFacts) -> Option<Finding> {
     let [median, p99] = [syncs.median_us, syncs.p99_us].map(Duration::from_micros);
     let message = format!(
         "disk sync latency is {} at the median and {} at p99; p99 should be below {}",
-        human::time(median),
-        human::time(p99),
-        human::time(FSYNC_WARNING_LATENCY),
+        human::format_duration(median),
+        human::format_duration(p99),
+        human::format_duration(FSYNC_WARNING_LATENCY),
     );
     let finding = finding(threshold_verdict(p99, FSYNC_WARNING_LATENCY, FSYNC_PROBLEM_LATENCY), message);
     Some(finding.with_measurement(p99.as_secs_f64(), FSYNC_WARNING_LATENCY.as_secs_f64(), "seconds"))
@@ -47,15 +47,16 @@ pub fn check_disk_space(facts: &ClusterFacts) -> Vec<Finding> {
 }
 
 fn check_node_space(node: &NodeFacts) -> Option<Finding> {
-    let usage = node.report()?.response.usage.as_ref().filter(|usage| usage.disk_bytes > 0)?;
-    let used_percent = 100 - usage.disk_free_bytes.saturating_mul(100) / usage.disk_bytes;
-    let time_to_full = usage.full_in_ms.map(Duration::from_millis);
+    let disk_usage = node.report()?.response.usage.as_ref().filter(|disk_usage| disk_usage.disk_bytes > 0)?;
+    let used_percent = 100 - disk_usage.disk_free_bytes.saturating_mul(100) / disk_usage.disk_bytes;
+    let time_to_full = disk_usage.full_in_ms.map(Duration::from_millis);
     let forecast_verdict = match time_to_full {
         Some(remaining) if remaining < TIME_TO_FULL_PROBLEM => Verdict::Problem,
         Some(remaining) if remaining < TIME_TO_FULL_WARNING => Verdict::Warning,
         _ => Verdict::Ok,
     };
-    let mut message = format!("disk is {used_percent}% full (capacity {})", human::bytes(usage.disk_bytes));
+    let mut message =
+        format!("disk is {used_percent}% full (capacity {})", human::bytes(disk_usage.disk_bytes));
     if let Some(remaining) = time_to_full {
         message += &format!("; at the current rate it will be full in {}", human::approx_time(remaining));
     }
@@ -65,7 +66,7 @@ fn check_node_space(node: &NodeFacts) -> Option<Finding> {
             .max(forecast_verdict),
         message,
     );
-    let finding = finding.at_node(&node.info.region, node.info.id).with_measurement(
+    let finding = finding.at_node(&node.topology_entry.region, node.topology_entry.id).with_measurement(
         used_percent as f64,
         DISK_USED_WARNING_PERCENT as f64,
         "percent",
@@ -78,16 +79,17 @@ fn check_node_space(node: &NodeFacts) -> Option<Finding> {
 
 pub fn check_data_integrity(facts: &ClusterFacts) -> Vec<Finding> {
     let check_node = |node: &NodeFacts| {
-        let damaged_frames = node.condition()?.quarantined_frames;
-        let (verdict, message) = match damaged_frames {
+        let damaged_frame_count = node.runtime_condition()?.quarantined_frames;
+        let (verdict, message) = match damaged_frame_count {
             0 => (Verdict::Ok, "no known damage to stored data".to_owned()),
             _ => (
                 Verdict::Problem,
-                format!("{} damaged and not yet repaired", human::pluralise(damaged_frames, "frame")),
+                format!("{} damaged and not yet repaired", human::pluralise(damaged_frame_count, "frame")),
             ),
         };
-        let finding = Finding::new(Check::Data, verdict, message).at_node(&node.info.region, node.info.id);
-        let finding = finding.with_measurement(damaged_frames as f64, 1.0, "frames");
+        let finding = Finding::new(Check::Data, verdict, message)
+            .at_node(&node.topology_entry.region, node.topology_entry.id);
+        let finding = finding.with_measurement(damaged_frame_count as f64, 1.0, "frames");
         Some(finding.with_advice(
             "Start any nodes that are down; they may have intact replicas",
             "docs/operate/failures.md#data-is-damaged",

@@ -34,11 +34,14 @@ fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
         State::Faulted => {
             let reason =
                 status.faults.first().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
-            new_finding(Verdict::Problem, format!("mirroring from region {origin} has stopped because of an error{reason}"))
-                .with_advice(
-                    "Preserve the data in both regions; do not delete anything",
-                    "docs/operate/failures.md#a-mirror-diverges-from-its-origin",
-                )
+            new_finding(
+                Verdict::Problem,
+                format!("mirroring from region {origin} has stopped because of an error{reason}"),
+            )
+            .with_advice(
+                "Preserve the data in both regions; do not delete anything",
+                "docs/operate/failures.md#a-mirror-diverges-from-its-origin",
+            )
         }
         State::Stalled | State::Connecting | State::Unreachable => {
             new_finding(Verdict::Problem, format!("no events are arriving from {origin}"))
@@ -78,12 +81,13 @@ struct LinkLoad {
 impl LinkLoad {
     fn estimate(facts: &ClusterFacts, link: &WorldLink) -> Option<Self> {
         let origin = facts.overview.regions.iter().find(|region| region.name == link.origin)?;
-        let samples = origin.history.iter().map(|sample| &sample.published).chain([&origin.published]);
-        let peak_bytes_per_sec = samples.flatten().map(|rate| rate.bytes).fold(0.0, f64::max);
+        let publish_rate_samples =
+            origin.history.iter().map(|sample| &sample.published).chain([&origin.published]);
+        let peak_bytes_per_sec = publish_rate_samples.flatten().map(|rate| rate.bytes).fold(0.0, f64::max);
         let round_trip = Duration::from_micros(link.link.as_ref()?.round_trip_us?);
         let nodes = facts.nodes_in_service(&link.region).filter_map(|node| node.settings());
-        // Sum over the nodes, because each has its own connection for the shards it leads. Count half of each
-        // flow-control credit, because only that much is in flight under packet loss.
+        // Add up the flow-control credit of all nodes, because each node has its own connection for the shards that it
+        // leads. Under packet loss only half of the credit is in flight.
         let in_flight_bytes: f64 =
             nodes.map(|settings| settings.limits.link_credit_bytes.0 as f64 / 2.0).sum();
         let capacity_bytes_per_sec = in_flight_bytes / round_trip.max(Duration::from_micros(1)).as_secs_f64();
@@ -93,8 +97,9 @@ impl LinkLoad {
     fn check(&self, link: &WorldLink) -> Finding {
         let Self { peak_bytes_per_sec, capacity_bytes_per_sec, round_trip } = *self;
         let origin = &link.origin;
-        let (peak_text, round_trip_text) = (human::bytes(peak_bytes_per_sec as u64), human::time(round_trip));
-        let summary = format!(
+        let (peak_text, round_trip_text) =
+            (human::bytes(peak_bytes_per_sec as u64), human::format_duration(round_trip));
+        let keeping_up_message = format!(
             "the mirror of {origin} is keeping up (round trip {round_trip_text}, peak publish rate {peak_text}/s in the \
              last hour)"
         );
@@ -102,10 +107,12 @@ impl LinkLoad {
             let capacity_text = human::bytes(capacity_bytes_per_sec as u64);
             (
                 Verdict::Warning,
-                format!("{summary}, but at this latency the link is limited to about {capacity_text}/s"),
+                format!(
+                    "{keeping_up_message}, but at this latency the link is limited to about {capacity_text}/s"
+                ),
             )
         } else {
-            (Verdict::Ok, summary)
+            (Verdict::Ok, keeping_up_message)
         };
         Finding::new(Check::Links, verdict, message)
             .in_region(&link.region)

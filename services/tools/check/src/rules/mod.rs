@@ -14,7 +14,7 @@ mod shards;
 #[cfg(test)]
 mod tests;
 
-use meridian_connect::names::is_local;
+use meridian_connect::names::is_loopback_endpoint;
 
 use super::facts::ClusterFacts;
 use super::finding::{Check, Finding, Verdict};
@@ -50,7 +50,8 @@ pub fn evaluate(facts: &ClusterFacts, skip: &[Check]) -> Vec<Finding> {
 
 /// Returns whether all nodes advertise local-only addresses, as those of `meridian dev` do.
 fn is_dev_cluster(facts: &ClusterFacts) -> bool {
-    !facts.nodes.is_empty() && facts.nodes.iter().all(|node| is_local(&node.info.endpoint))
+    !facts.nodes.is_empty()
+        && facts.nodes.iter().all(|node| is_loopback_endpoint(&node.topology_entry.endpoint))
 }
 
 fn dev_cluster_finding() -> Finding {

@@ -44,7 +44,7 @@ fn check_node(node: &NodeFacts) -> Option<Finding> {
              is running",
             "docs/operate/tls.md#troubleshoot-tls-errors",
         ),
-        Result::Ok(_) => match node.info.unreached.first() {
+        Result::Ok(_) => match node.topology_entry.unreached.first() {
             Some(failed_address) => (
                 Problem,
                 format!(
@@ -54,7 +54,7 @@ fn check_node(node: &NodeFacts) -> Option<Finding> {
                 "Correct the advertised address",
                 "docs/operate/nodes.md#change-a-nodes-addresses",
             ),
-            None if node.info.draining == Some(true) => (
+            None if node.topology_entry.draining == Some(true) => (
                 Warning,
                 "draining: its replicas are being moved to other nodes".to_owned(),
                 "Remove the node when it is empty, or cancel the drain with `meridian node drain --undo`",
@@ -63,6 +63,7 @@ fn check_node(node: &NodeFacts) -> Option<Finding> {
             None => (Ok, "running".to_owned(), "", "docs/operate/nodes.md"),
         },
     };
-    let finding = Finding::new(Check::Nodes, verdict, message).at_node(&node.info.region, node.info.id);
+    let finding = Finding::new(Check::Nodes, verdict, message)
+        .at_node(&node.topology_entry.region, node.topology_entry.id);
     Some(finding.with_advice(advice, manual))
 }

@@ -46,7 +46,8 @@ pub fn check_memory(facts: &ClusterFacts) -> Vec<Finding> {
             human::bytes(max_usage_bytes),
             human::bytes(available_bytes)
         );
-        let finding = Finding::new(Check::Memory, verdict, message).at_node(&node.topology_entry.region, node.topology_entry.id);
+        let finding = Finding::new(Check::Memory, verdict, message)
+            .at_node(&node.topology_entry.region, node.topology_entry.id);
         let finding = finding.with_measurement(max_usage_bytes as f64, available_bytes as f64, "bytes");
         Some(finding.with_advice(
             "Lower limits.connections and related limits. Otherwise the node may run out of memory under load",

@@ -42,11 +42,8 @@ fn check_node_count(facts: &ClusterFacts, region: &str) -> Finding {
             (Verdict::Warning, "only two nodes: a majority needs both, so no failure is tolerated".to_owned())
         }
         _ => {
-            let even_count_note = if node_count.is_multiple_of(2) {
-                " (the same as with one node fewer)"
-            } else {
-                ""
-            };
+            let even_count_note =
+                if node_count.is_multiple_of(2) { " (the same as with one node fewer)" } else { "" };
             (
                 Verdict::Ok,
                 format!(
@@ -80,12 +77,15 @@ fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
             let odd_replica_count = even_replica_count - 1;
             (
                 Verdict::Warning,
-                format!("{even_replica_count} replicas per shard tolerate no more failures than {odd_replica_count}"),
+                format!(
+                    "{even_replica_count} replicas per shard tolerate no more failures than {odd_replica_count}"
+                ),
             )
         }
-        odd_replica_count => {
-            (Verdict::Ok, format!("{odd_replica_count} replicas per shard, of which {} can fail", odd_replica_count / 2))
-        }
+        odd_replica_count => (
+            Verdict::Ok,
+            format!("{odd_replica_count} replicas per shard, of which {} can fail", odd_replica_count / 2),
+        ),
     };
     let finding = Finding::new(Check::Quorum, verdict, message).in_region(region);
     Some(finding.with_advice(
@@ -97,7 +97,8 @@ fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
 /// Warns if several nodes of a region run on the same host.
 fn check_shared_hosts(facts: &ClusterFacts, region: &str) -> Option<Finding> {
     let mut nodes_by_host: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
-    for NodeFacts { topology_entry, .. } in facts.nodes_in_service(region).filter(|node| !node.topology_entry.endpoint.is_empty())
+    for NodeFacts { topology_entry, .. } in
+        facts.nodes_in_service(region).filter(|node| !node.topology_entry.endpoint.is_empty())
     {
         nodes_by_host.entry(host_or_address(&topology_entry.endpoint)).or_default().push(topology_entry.id);
     }
@@ -127,7 +128,11 @@ fn check_catalog(facts: &ClusterFacts) -> Option<Finding> {
         ));
     }
     let voters_in_region = |region: &str| {
-        facts.nodes.iter().filter(|node| node.topology_entry.region == region && voters.contains(&node.topology_entry.id)).count()
+        facts
+            .nodes
+            .iter()
+            .filter(|node| node.topology_entry.region == region && voters.contains(&node.topology_entry.id))
+            .count()
     };
     let regions = facts.overview.regions.iter().map(|region| region.name.as_str());
     let critical_regions: Vec<&str> =
@@ -135,8 +140,10 @@ fn check_catalog(facts: &ClusterFacts) -> Option<Finding> {
     let (verdict, message) = if critical_regions.is_empty() {
         (Verdict::Ok, "streams can be created and deleted while any one region is down".to_owned())
     } else {
-        let message =
-            format!("streams cannot be created or deleted if region {} goes down", critical_regions.join(" or "));
+        let message = format!(
+            "streams cannot be created or deleted if region {} goes down",
+            critical_regions.join(" or ")
+        );
         (Verdict::Warning, message)
     };
     let finding = Finding::new(Check::Quorum, verdict, message);

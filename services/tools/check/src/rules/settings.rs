@@ -25,7 +25,10 @@ pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
             let version_descriptions = nodes_by_version
                 .iter()
                 .map(|(version, nodes)| format!("{version} on {}", facts.node_names.labels(nodes)));
-            (Verdict::Warning, format!("versions differ: {}", version_descriptions.collect::<Vec<_>>().join("; ")))
+            (
+                Verdict::Warning,
+                format!("versions differ: {}", version_descriptions.collect::<Vec<_>>().join("; ")),
+            )
         }
     };
     let finding = Finding::new(Check::Versions, verdict, message);
@@ -37,8 +40,12 @@ pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
 
 /// Reports outdated nodes that stop the cluster from moving to a higher feature level.
 fn check_feature_level(facts: &ClusterFacts) -> Option<Finding> {
-    let node_feature_levels =
-        || facts.nodes.iter().filter_map(|node| Some((node.topology_entry.id, node.runtime_condition()?.max_feature_level)));
+    let node_feature_levels = || {
+        facts
+            .nodes
+            .iter()
+            .filter_map(|node| Some((node.topology_entry.id, node.runtime_condition()?.max_feature_level)))
+    };
     let highest_level = node_feature_levels().map(|(_, level)| level).max()?;
     let outdated_nodes: Vec<u32> =
         node_feature_levels().filter(|(_, level)| *level < highest_level).map(|(node, _)| node).collect();
@@ -67,8 +74,9 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
 
 /// Checks that all nodes of a region have the same `[placement]` settings.
 fn check_placement(facts: &ClusterFacts, region: &str) -> Option<Finding> {
-    let mut nodes =
-        facts.nodes_in_service(region).filter_map(|node| Some((node.topology_entry.id, &node.settings()?.placement)));
+    let mut nodes = facts
+        .nodes_in_service(region)
+        .filter_map(|node| Some((node.topology_entry.id, &node.settings()?.placement)));
     let (first_node_id, placement) = nodes.next()?;
     let differing_node = nodes.find(|(_, differing_node)| *differing_node != placement);
     let (verdict, message) = match differing_node {
@@ -89,8 +97,8 @@ fn check_simulated_wan(node: &NodeFacts) -> Option<Finding> {
     let max_round_trip = node.settings()?.wan.max_round_trip();
     let finding = || {
         let message = "the [wan] section adds simulated latency between regions";
-        let finding =
-            Finding::new(Check::Settings, Verdict::Problem, message).at_node(&node.topology_entry.region, node.topology_entry.id);
+        let finding = Finding::new(Check::Settings, Verdict::Problem, message)
+            .at_node(&node.topology_entry.region, node.topology_entry.id);
         finding.with_advice(
             "Remove the [wan] section from the node's configuration; it is only for local clusters",
             "docs/reference/configuration.md",
@@ -119,7 +127,8 @@ fn check_election_timeout(facts: &ClusterFacts, node: &NodeFacts) -> Option<Find
             format!("raft.election_min is {configured_timeout}; at least {required_timeout} is required"),
         )
     };
-    let finding = Finding::new(Check::Settings, verdict, message).at_node(&node.topology_entry.region, node.topology_entry.id);
+    let finding = Finding::new(Check::Settings, verdict, message)
+        .at_node(&node.topology_entry.region, node.topology_entry.id);
     let finding =
         finding.with_measurement(to_seconds(configured_timeout), to_seconds(required_timeout), "seconds");
     Some(finding.with_advice(

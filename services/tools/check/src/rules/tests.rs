@@ -22,9 +22,10 @@ const DAY_MS: u64 = 24 * 3_600_000;
 
 /// Returns node settings secured as described in `docs/operate/security.md`.
 fn secure_settings(id: u32, region: &str) -> NodeConfig {
-    let entry = |(number, name): (usize, &&str)| format!("{{ id = {}, name = \"{name}\" }}", number + 1);
-    let regions: Vec<String> = REGIONS.iter().enumerate().map(entry).collect();
-    let text = format!(
+    let format_region_entry =
+        |(number, name): (usize, &&str)| format!("{{ id = {}, name = \"{name}\" }}", number + 1);
+    let regions: Vec<String> = REGIONS.iter().enumerate().map(format_region_entry).collect();
+    let config_toml = format!(
         "[node]\nid = {id}\nregion = \"{region}\"\n[cluster]\nuuid = \"6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001\"\n\
          regions = [{}]\nnodes = [{{ id = {id}, region = \"{region}\", peer = \"https://a:7501\", client = \"https://a:7401\" }}, \
          {{ id = 101, region = \"us\", peer = \"https://b:1\", client = \"https://b:2\" }}, \
@@ -34,13 +35,13 @@ fn secure_settings(id: u32, region: &str) -> NodeConfig {
          [tls]\nclient_cert = \"a\"\nclient_key = \"b\"\npeer_cert = \"c\"\npeer_key = \"d\"\npeer_ca = \"e\"\n",
         regions.join(", ")
     );
-    NodeConfig::parse(Path::new("node.toml"), &text).unwrap()
+    NodeConfig::parse(Path::new("node.toml"), &config_toml).unwrap()
 }
 
 fn healthy_node(id: u32, region: &str) -> NodeFacts {
     let endpoint = format!("https://{region}-{id}.example:7401");
-    let info = Node { id, region: region.into(), endpoint, live: Some(true), ..Node::default() };
-    let usage = NodeUsage {
+    let topology_entry = Node { id, region: region.into(), endpoint, live: Some(true), ..Node::default() };
+    let disk_usage = NodeUsage {
         version: "1.2.3".into(),
         started_at_ms: NOW_MS - DAY_MS,
         disk_bytes: 100 << 30,
@@ -48,7 +49,7 @@ fn healthy_node(id: u32, region: &str) -> NodeFacts {
         stored_bytes: 40 << 30,
         full_in_ms: None,
     };
-    let certificate = |is_ca, days| CertificateEnd {
+    let new_certificate = |is_ca, days| CertificateEnd {
         listener: "client".into(),
         is_ca,
         expires_at_ms: NOW_MS + days * DAY_MS,
@@ -62,20 +63,20 @@ fn healthy_node(id: u32, region: &str) -> NodeFacts {
         most_open_files: Some(65_536),
         memory_bound_bytes: Some(5 << 30),
         memory_bytes: Some(16 << 30),
-        certificates: vec![certificate(false, 90), certificate(true, 900)],
+        certificates: vec![new_certificate(false, 90), new_certificate(true, 900)],
         max_feature_level: 5,
         quarantined_frames: 0,
     };
     let response = GetNodeResponse {
-        node: Some(info.clone()),
-        usage: Some(usage),
+        node: Some(topology_entry.clone()),
+        usage: Some(disk_usage),
         condition: Some(condition),
         ..GetNodeResponse::default()
     };
-    let clock = Some(ClockReading { ahead_ms: 700, uncertainty_ms: 40 });
+    let clock_reading = Some(ClockReading { ahead_ms: 700, uncertainty_ms: 40 });
     NodeFacts {
-        info,
-        report: Ok(NodeReport { response, settings: Some(secure_settings(id, region)), clock }),
+        topology_entry,
+        report: Ok(NodeReport { response, settings: Some(secure_settings(id, region)), clock_reading }),
     }
 }
 
@@ -83,25 +84,26 @@ fn healthy_node(id: u32, region: &str) -> NodeFacts {
 fn healthy_cluster() -> ClusterFacts {
     let nodes: Vec<NodeFacts> =
         (1..=9).zip(REGIONS.iter().cycle()).map(|(id, region)| healthy_node(id, region)).collect();
-    let node_infos: Vec<Node> = nodes.iter().map(|node| node.info.clone()).collect();
-    let rate = Some(Rate { events: 1_000.0, bytes: 1e6 });
+    let node_infos: Vec<Node> = nodes.iter().map(|node| node.topology_entry.clone()).collect();
+    let publish_rate = Some(Rate { events: 1_000.0, bytes: 1e6 });
     let region = |name: &&str| WorldRegion {
         name: (*name).into(),
         age_ms: Some(0),
-        published: rate,
-        history: vec![RegionSample { at_ms: NOW_MS, published: rate, at_risk_events: None }],
+        published: publish_rate,
+        history: vec![RegionSample { at_ms: NOW_MS, published: publish_rate, at_risk_events: None }],
         ..WorldRegion::default()
     };
-    let link = |origin: &str, region: &str| WorldLink {
+    let new_live_link = |origin: &str, region: &str| WorldLink {
         origin: origin.into(),
         region: region.into(),
         state: State::Live.into(),
         link: Some(Link { round_trip_us: Some(80_000), ..Link::default() }),
         ..WorldLink::default()
     };
-    let pairs = REGIONS.iter().flat_map(|origin| REGIONS.iter().map(move |region| (origin, region)));
-    let links =
-        pairs.filter(|(origin, region)| origin != region).map(|(origin, region)| link(origin, region));
+    let region_pairs = REGIONS.iter().flat_map(|origin| REGIONS.iter().map(move |region| (origin, region)));
+    let links = region_pairs
+        .filter(|(origin, region)| origin != region)
+        .map(|(origin, region)| new_live_link(origin, region));
     let region_facts = |name: &&str| {
         let members: Vec<u32> =
             node_infos.iter().filter(|row| row.region == **name).map(|row| row.id).collect();
@@ -131,16 +133,16 @@ type ActualFinding = (Check, Verdict, String, String);
 /// An expected finding as (check, verdict, node or region, substring of the message).
 type ExpectedFinding = (Check, Verdict, &'static str, &'static str);
 /// A change to a healthy cluster, and all findings that it must produce.
-type Case = (fn(&mut ClusterFacts), &'static [ExpectedFinding]);
+type TestCase = (fn(&mut ClusterFacts), &'static [ExpectedFinding]);
 
 /// Returns the warnings and problems for `facts`.
 fn failed_findings(facts: &ClusterFacts) -> Vec<ActualFinding> {
-    let location = |finding: &Finding| match (finding.node, &finding.region) {
+    let format_location = |finding: &Finding| match (finding.node, &finding.region) {
         (Some(node), _) => node.to_string(),
         (None, region) => region.clone().unwrap_or_default(),
     };
     let failed = evaluate(facts, &[]).into_iter().filter(|finding| finding.verdict != Fine);
-    failed.map(|finding| (finding.check, finding.verdict, location(&finding), finding.found)).collect()
+    failed.map(|finding| (finding.check, finding.verdict, format_location(&finding), finding.found)).collect()
 }
 
 fn report_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeReport {
@@ -163,19 +165,19 @@ fn settings_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeConfig {
 fn shrink_region(facts: &mut ClusterFacts, region: &str, size: usize) {
     let mut nodes_to_keep = size;
     facts.nodes.retain(|node| {
-        let keep = node.info.region != region || nodes_to_keep > 0;
-        nodes_to_keep -= usize::from(node.info.region == region && nodes_to_keep > 0);
-        keep
+        let should_keep_node = node.topology_entry.region != region || nodes_to_keep > 0;
+        nodes_to_keep -= usize::from(node.topology_entry.region == region && nodes_to_keep > 0);
+        should_keep_node
     });
-    let members: Vec<u32> = facts.nodes_in_service(region).map(|node| node.info.id).collect();
+    let members: Vec<u32> = facts.nodes_in_service(region).map(|node| node.topology_entry.id).collect();
     let region_facts = facts.regions.iter_mut().filter(|region_facts| region_facts.name == region);
     region_facts
         .flat_map(|region_facts| &mut region_facts.shards.shards)
         .for_each(|shard| shard.members.clone_from(&members));
-    facts.overview.catalog_voters = facts.nodes.iter().map(|node| node.info.id).collect();
+    facts.overview.catalog_voters = facts.nodes.iter().map(|node| node.topology_entry.id).collect();
 }
 
-const CASES: &[Case] = &[
+const CASES: &[TestCase] = &[
     (|_| {}, &[]),
     (
         |facts| facts.nodes[1].report = Err(NoReportReason::Dead),
@@ -193,7 +195,7 @@ const CASES: &[Case] = &[
         |facts| {
             facts.overview.regions[1].unreachable = "no answer".into();
             facts.regions.remove(1);
-            let eu = facts.nodes.iter_mut().filter(|node| node.info.region == "eu");
+            let eu = facts.nodes.iter_mut().filter(|node| node.topology_entry.region == "eu");
             eu.for_each(|node| node.report = Err(NoReportReason::RegionUnreachable));
             facts.overview.links.iter_mut().for_each(|link| link.state = State::Unreachable.into());
             facts.overview.links.retain(|link| link.origin == "eu" || link.region == "eu");
@@ -207,7 +209,7 @@ const CASES: &[Case] = &[
                 why: "refused".into(),
                 ..UnreachedAddress::default()
             };
-            facts.nodes[0].info.unreached.push(unreached);
+            facts.nodes[0].topology_entry.unreached.push(unreached);
         },
         &[(Check::Nodes, Problem, "1", "unreachable at its advertised address https://x:1")],
     ),
@@ -246,7 +248,7 @@ const CASES: &[Case] = &[
         &[(Check::Links, Problem, "eu", "the mirror of us is 5 min behind and is not catching up")],
     ),
     (
-        // Each of the three nodes can transfer 32 MiB per round trip.
+        // The link's capacity is three nodes times 32 MiB per round trip, which is close to this publish rate.
         |facts| facts.overview.regions[0].history[0].published = Some(Rate { events: 1.0, bytes: 1e9 }),
         &[
             (
@@ -312,7 +314,7 @@ const CASES: &[Case] = &[
         &[(Check::Quorum, Warning, "us", "4 replicas per shard tolerate no more failures than 3")],
     ),
     (
-        |facts| facts.nodes[3].info.endpoint = "https://us-1.example:9000".into(),
+        |facts| facts.nodes[3].topology_entry.endpoint = "https://us-1.example:9000".into(),
         &[(Check::Quorum, Warning, "us", "share the host us-1.example")],
     ),
     (
@@ -344,10 +346,11 @@ const CASES: &[Case] = &[
     ),
     (
         |facts| {
-            report_mut(facts, 0).clock = Some(ClockReading { ahead_ms: 5_700, uncertainty_ms: 10 });
-            report_mut(facts, 1).clock = Some(ClockReading { ahead_ms: -100_000, uncertainty_ms: 10 });
-            // Network delay could explain this offset.
-            report_mut(facts, 2).clock = Some(ClockReading { ahead_ms: 2_000, uncertainty_ms: 600 });
+            report_mut(facts, 0).clock_reading = Some(ClockReading { ahead_ms: 5_700, uncertainty_ms: 10 });
+            report_mut(facts, 1).clock_reading =
+                Some(ClockReading { ahead_ms: -100_000, uncertainty_ms: 10 });
+            // Network delay could explain this node's clock offset, so it produces no finding.
+            report_mut(facts, 2).clock_reading = Some(ClockReading { ahead_ms: 2_000, uncertainty_ms: 600 });
         },
         &[
             (Check::Clocks, Problem, "2", "behind node"),
@@ -440,7 +443,10 @@ const CASES: &[Case] = &[
     (
         // A development cluster suppresses the readiness findings, but not the health findings.
         |facts| {
-            facts.nodes.iter_mut().for_each(|node| node.info.endpoint = "http://127.0.0.1:7401".into());
+            facts
+                .nodes
+                .iter_mut()
+                .for_each(|node| node.topology_entry.endpoint = "http://127.0.0.1:7401".into());
             settings_mut(facts, 0).auth.required = false;
             condition_mut(facts, 1).disk_syncs = None;
             facts.nodes[2].report = Err(NoReportReason::Dead);
@@ -455,11 +461,11 @@ const CASES: &[Case] = &[
 #[test]
 fn skipping_development_check_runs_readiness_checks() {
     let mut facts = healthy_cluster();
-    facts.nodes.iter_mut().for_each(|node| node.info.endpoint = "http://127.0.0.1:7401".into());
-    let checks =
+    facts.nodes.iter_mut().for_each(|node| node.topology_entry.endpoint = "http://127.0.0.1:7401".into());
+    let run_checks_except =
         |skip: &[Check]| evaluate(&facts, skip).iter().map(|finding| finding.check).collect::<Vec<_>>();
-    assert!(!checks(&[]).contains(&Check::Clocks), "it follows from the first");
-    let checks_run = checks(&[Check::Development]);
+    assert!(!run_checks_except(&[]).contains(&Check::Clocks), "it follows from the first");
+    let checks_run = run_checks_except(&[Check::Development]);
     assert!(
         checks_run.contains(&Check::Clocks) && !checks_run.contains(&Check::Development),
         "{checks_run:?}"
@@ -483,18 +489,18 @@ fn each_change_produces_exactly_its_findings() {
 
 #[test]
 fn manual_links_resolve() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+    let repo_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
     let mut link_count = 0;
     for (change, _) in CASES {
         let mut facts = healthy_cluster();
         change(&mut facts);
         for finding in evaluate(&facts, &[]).into_iter().filter(|finding| finding.verdict != Fine) {
             assert!(!finding.advice.is_empty() && !finding.advice.ends_with('.'), "{finding:?}");
-            let manual = finding.manual.unwrap();
-            let (file, heading) = manual.split_once('#').unwrap_or((manual, ""));
-            let text =
-                std::fs::read_to_string(root.join(file)).unwrap_or_else(|error| panic!("{file}: {error}"));
-            let anchor = |line: &str| {
+            let manual_link = finding.manual.unwrap();
+            let (file, heading) = manual_link.split_once('#').unwrap_or((manual_link, ""));
+            let text = std::fs::read_to_string(repo_root.join(file))
+                .unwrap_or_else(|error| panic!("{file}: {error}"));
+            let heading_to_anchor = |line: &str| {
                 let text = line.trim_start_matches('#').trim().to_lowercase();
                 let text: String =
                     text.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c)).collect();
@@ -502,8 +508,8 @@ fn manual_links_resolve() {
             };
             let headings = text.lines().filter(|line| line.starts_with('#'));
             assert!(
-                heading.is_empty() || headings.map(anchor).any(|candidate| candidate == heading),
-                "{manual}"
+                heading.is_empty() || headings.map(heading_to_anchor).any(|candidate| candidate == heading),
+                "{manual_link}"
             );
             link_count += 1;
         }

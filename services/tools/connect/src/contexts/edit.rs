@@ -22,16 +22,16 @@ pub(super) fn apply_changes(
             None => remove_current(&mut file),
         }
     }
-    let is_new = |name: &&ContextName| !old_contexts.contexts.contains_key(*name);
+    let is_added_context = |name: &&ContextName| !old_contexts.contexts.contains_key(*name);
     let removed_contexts =
         old_contexts.contexts.iter().filter(|(name, _)| !new_contexts.contexts.contains_key(*name));
     for (name, context) in removed_contexts {
-        let renamed_to = new_contexts
+        let new_context_name = new_contexts
             .contexts
             .keys()
-            .filter(is_new)
+            .filter(is_added_context)
             .find(|new_name| new_contexts.contexts[*new_name] == *context);
-        match renamed_to {
+        match new_context_name {
             Some(new_name) => rename_context(&mut file, name.as_str(), new_name.as_str()),
             None => remove_context(&mut file, name.as_str()),
         }
@@ -55,16 +55,16 @@ fn contexts_table(file: &mut DocumentMut) -> Option<&mut dyn TableLike> {
 fn write_context(file: &mut DocumentMut, name: &str, context: &Context) -> Result<(), TomlError> {
     // A context is always representable in TOML. If conversion failed anyway, the caller would notice when it parses
     // the edited text.
-    let fields = toml::Table::try_from(context).unwrap_or_default();
+    let context_fields = toml::Table::try_from(context).unwrap_or_default();
     let Some(contexts) = contexts_table(file) else { return Ok(()) };
     if contexts.get(name).is_none_or(|existing| !existing.is_table_like()) {
         contexts.insert(name, Item::Table(Table::new()));
     }
     let Some(table) = contexts.get_mut(name).and_then(Item::as_table_like_mut) else { return Ok(()) };
-    for key in CONTEXT_KEYS.into_iter().filter(|key| !fields.contains_key(*key)) {
+    for key in CONTEXT_KEYS.into_iter().filter(|key| !context_fields.contains_key(*key)) {
         table.remove(key);
     }
-    for (key, value) in &fields {
+    for (key, value) in &context_fields {
         set_value(table, key, value.to_string().parse()?);
     }
     Ok(())
@@ -72,10 +72,10 @@ fn write_context(file: &mut DocumentMut, name: &str, context: &Context) -> Resul
 
 /// Sets a TOML key unless it already has that value, and preserves the surrounding comments and whitespace.
 fn set_value(table: &mut dyn TableLike, key: &str, mut value: Value) {
-    let normalise = |value: &Value| format!("x = {value}").parse::<toml::Table>().ok();
+    let parse_for_comparison = |value: &Value| format!("x = {value}").parse::<toml::Table>().ok();
     value.decor_mut().clear();
     match table.get_mut(key).and_then(Item::as_value_mut) {
-        Some(existing) if normalise(existing) == normalise(&value) => {}
+        Some(existing) if parse_for_comparison(existing) == parse_for_comparison(&value) => {}
         Some(existing) => {
             *value.decor_mut() = existing.decor().clone();
             *existing = value;
@@ -96,24 +96,34 @@ fn rename_context(file: &mut DocumentMut, name: &str, new_name: &str) {
 fn remove_context(file: &mut DocumentMut, name: &str) {
     let removed_item = contexts_table(file).and_then(|contexts| contexts.remove(name));
     if let Some(Item::Table(table)) = removed_item {
-        let prefix = table.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned();
-        keep_detached_comments(file, &prefix, table.position().unwrap_or(isize::MAX));
+        let leading_comments = table
+            .decor()
+            .prefix()
+            .and_then(|leading_comments| leading_comments.as_str())
+            .unwrap_or_default()
+            .to_owned();
+        keep_detached_comments(file, &leading_comments, table.position().unwrap_or(isize::MAX));
     }
 }
 
 fn remove_current(file: &mut DocumentMut) {
     if let Some((key, _)) = file.as_table_mut().remove_entry(CURRENT_CONTEXT_KEY) {
-        let prefix =
-            key.leaf_decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned();
-        keep_detached_comments(file, &prefix, isize::MIN);
+        let leading_comments = key
+            .leaf_decor()
+            .prefix()
+            .and_then(|leading_comments| leading_comments.as_str())
+            .unwrap_or_default()
+            .to_owned();
+        keep_detached_comments(file, &leading_comments, isize::MIN);
     }
 }
 
-/// Keeps comments that stood above a removed item but were separated from it by a blank line. They move above the next
+/// Preserves comments above a removed item if a blank line separates them from it. Such comments move above the next
 /// table, or to the end of the file.
-fn keep_detached_comments(file: &mut DocumentMut, prefix: &str, position: isize) {
-    let Some((detached_comments, _)) =
-        prefix.rsplit_once("\n\n").filter(|(detached_comments, _)| !detached_comments.trim().is_empty())
+fn keep_detached_comments(file: &mut DocumentMut, leading_comments: &str, position: isize) {
+    let Some((detached_comments, _)) = leading_comments
+        .rsplit_once("\n\n")
+        .filter(|(detached_comments, _)| !detached_comments.trim().is_empty())
     else {
         return;
     };
@@ -125,9 +135,13 @@ fn keep_detached_comments(file: &mut DocumentMut, prefix: &str, position: isize)
         .min_by_key(|table| table.position());
     match next_table {
         Some(next_table) => {
-            let prefix = next_table.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default();
-            let prefix = format!("{detached_comments}{prefix}");
-            next_table.decor_mut().set_prefix(prefix);
+            let leading_comments = next_table
+                .decor()
+                .prefix()
+                .and_then(|leading_comments| leading_comments.as_str())
+                .unwrap_or_default();
+            let leading_comments = format!("{detached_comments}{leading_comments}");
+            next_table.decor_mut().set_prefix(leading_comments);
         }
         None => {
             let trailing_text = file.trailing().as_str().unwrap_or_default();
@@ -175,16 +189,16 @@ endpoints = ["http://127.0.0.1:7401"]
     #[test]
     fn preserves_comments_and_formatting() {
         assert_eq!(apply_edit(FILE, |_| {}), FILE);
-        let after_select = apply_edit(FILE, |contexts| contexts.select(&context_name("lab")).unwrap());
-        assert_eq!(after_select, FILE.replace("\"prod\" # not lab", "\"lab\" # not lab"));
-        let after_rename = apply_edit(FILE, |contexts| {
+        let text_after_select = apply_edit(FILE, |contexts| contexts.select(&context_name("lab")).unwrap());
+        assert_eq!(text_after_select, FILE.replace("\"prod\" # not lab", "\"lab\" # not lab"));
+        let text_after_rename = apply_edit(FILE, |contexts| {
             contexts.rename(&context_name("prod"), context_name("shop")).unwrap()
         });
         assert_eq!(
-            after_rename,
+            text_after_rename,
             FILE.replace("\"prod\" #", "\"shop\" #").replace("contexts.prod", "contexts.shop")
         );
-        let after_replace = apply_edit(FILE, |contexts| {
+        let text_after_replace = apply_edit(FILE, |contexts| {
             let mut prod = contexts.get(&context_name("prod")).unwrap().clone();
             prod.endpoints = vec!["https://b:7401".to_owned()];
             prod.credentials.tls_ca = Some("/ca.crt".into());
@@ -192,35 +206,37 @@ endpoints = ["http://127.0.0.1:7401"]
             contexts.add(context_name("prod"), prod, true).unwrap();
         });
         assert_eq!(
-            after_replace,
+            text_after_replace,
             FILE.replace("[ \"https://a:7401\" ]", "[\"https://b:7401\"]")
                 .replace("api_key_file = '/home/ada/prod.key'", "tls_ca = \"/ca.crt\"")
         );
-        let after_add = apply_edit(FILE, |contexts| {
+        let text_after_add = apply_edit(FILE, |contexts| {
             let new_context = Context { region: Some("us".into()), ..Context::default() };
             contexts.add(context_name("ada@new"), new_context, false).unwrap();
         });
-        assert!(after_add.contains("\n\n[contexts.\"ada@new\"]\nregion = \"us\"\n"), "{after_add}");
-        assert!(after_add.starts_with(FILE.split("# The end").next().unwrap()), "{after_add}");
+        assert!(text_after_add.contains("\n\n[contexts.\"ada@new\"]\nregion = \"us\"\n"), "{text_after_add}");
+        assert!(text_after_add.starts_with(FILE.split("# The end").next().unwrap()), "{text_after_add}");
     }
 
     #[test]
     fn removes_only_attached_comments() {
-        let without_prod = apply_edit(FILE, |contexts| _ = contexts.delete(&context_name("prod")).unwrap());
+        let text_without_prod =
+            apply_edit(FILE, |contexts| _ = contexts.delete(&context_name("prod")).unwrap());
         assert!(
-            without_prod.contains("# Clusters of the shop.\n")
-                && without_prod.contains("# Mine.\n[contexts.lab]"),
-            "{without_prod}"
+            text_without_prod.contains("# Clusters of the shop.\n")
+                && text_without_prod.contains("# Mine.\n[contexts.lab]"),
+            "{text_without_prod}"
         );
         assert!(
-            !without_prod.contains("most of the time") && !without_prod.contains("Ask ops"),
-            "{without_prod}"
+            !text_without_prod.contains("most of the time") && !text_without_prod.contains("Ask ops"),
+            "{text_without_prod}"
         );
-        let without_both =
-            apply_edit(&without_prod, |contexts| _ = contexts.delete(&context_name("lab")).unwrap());
+        let text_without_contexts =
+            apply_edit(&text_without_prod, |contexts| _ = contexts.delete(&context_name("lab")).unwrap());
         assert!(
-            without_both.contains("# Clusters of the shop.\n") && without_both.contains("# The end."),
-            "{without_both}"
+            text_without_contexts.contains("# Clusters of the shop.\n")
+                && text_without_contexts.contains("# The end."),
+            "{text_without_contexts}"
         );
     }
 

@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::scram::{self, Scram};
 use crate::ImportError;
-use crate::settings::{Address, KafkaSettings, SaslCredentials, SaslMechanism};
+use crate::settings::{BrokerAddress, KafkaSettings, SaslCredentials, SaslMechanism};
 
 /// Timeout for each of the TCP connect, the TLS handshake and the first request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ const MAX_FIRST_RESPONSE_BYTES: usize = 64 * 1024;
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024 * 1024;
 
 pub(super) struct Connection {
-    address: Address,
+    address: BrokerAddress,
     stream: MaybeTlsStream<TcpStream>,
     client_id: StrBytes,
     /// The versions that the broker supports, by API key. Empty before its first response.
@@ -40,7 +40,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub async fn open(address: &Address, settings: &KafkaSettings) -> Result<Self, ImportError> {
+    pub async fn open(address: &BrokerAddress, settings: &KafkaSettings) -> Result<Self, ImportError> {
         let stream = dial(address, settings).await?;
         let client_id = settings.client_id.clone().into();
         let mut connection = Self {
@@ -74,14 +74,14 @@ impl Connection {
     }
 
     pub async fn call<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, ImportError> {
-        let response = timeout(REQUEST_TIMEOUT, self.exchange(request, version)).await;
+        let response = timeout(REQUEST_TIMEOUT, self.send_and_receive(request, version)).await;
         let response = response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         response.map_err(|error| {
             ImportError::Unreachable(format!("{}: {}", self.address, describe_io_error(&error)))
         })
     }
 
-    async fn exchange<R: Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
+    async fn send_and_receive<R: Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
         let header = RequestHeader::default()
             .with_request_api_key(R::KEY)
@@ -91,22 +91,23 @@ impl Connection {
         let mut frame = BytesMut::zeroed(4);
         header.encode(&mut frame, R::header_version(version)).map_err(invalid_response)?;
         request.encode(&mut frame, version).map_err(invalid_response)?;
-        let length = u32::try_from(frame.len() - 4).map_err(invalid_response)?;
-        (&mut frame[..]).put_u32(length);
+        let frame_len = u32::try_from(frame.len() - 4).map_err(invalid_response)?;
+        (&mut frame[..]).put_u32(frame_len);
         self.stream.write_all(&frame).await?;
         self.stream.flush().await?;
 
         let is_first_response = self.api_versions.is_empty();
-        let length = self.stream.read_u32().await?;
-        if length as usize > if is_first_response { MAX_FIRST_RESPONSE_BYTES } else { MAX_RESPONSE_BYTES } {
-            let is_tls_alert = length >> 16 == 0x1503;
+        let frame_len = self.stream.read_u32().await?;
+        if frame_len as usize > if is_first_response { MAX_FIRST_RESPONSE_BYTES } else { MAX_RESPONSE_BYTES }
+        {
+            let is_tls_alert = frame_len >> 16 == 0x1503;
             return Err(if is_tls_alert {
                 io::ErrorKind::Unsupported.into()
             } else {
                 invalid_response("invalid response length")
             });
         }
-        let mut response = vec![0; length as usize];
+        let mut response = vec![0; frame_len as usize];
         self.stream.read_exact(&mut response).await?;
         // Reject an implausible list length before decoding, because the decoder preallocates that many entries and
         // the peer may not be Kafka.
@@ -122,7 +123,8 @@ impl Connection {
     }
 
     async fn fetch_api_versions(&mut self) -> Result<(), ImportError> {
-        let response = timeout(HANDSHAKE_TIMEOUT, self.exchange(&ApiVersionsRequest::default(), 0)).await;
+        let response =
+            timeout(HANDSHAKE_TIMEOUT, self.send_and_receive(&ApiVersionsRequest::default(), 0)).await;
         let address = &self.address;
         match response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(response) => {
@@ -178,7 +180,7 @@ impl Connection {
         let nonce = Uuid::new_v4().simple().to_string();
         let scram = Scram::new(credentials, &nonce);
         let (client_final, expected_signature) = scram
-            .client_final(&self.sasl_step(credentials, scram.client_first()).await?)
+            .client_final_message(&self.sasl_step(credentials, scram.client_first_message()).await?)
             .ok_or_else(verification_error)?;
         if scram::verify_server_signature(
             &self.sasl_step(credentials, client_final).await?,
@@ -212,7 +214,10 @@ impl Connection {
     }
 }
 
-async fn dial(address: &Address, settings: &KafkaSettings) -> Result<MaybeTlsStream<TcpStream>, ImportError> {
+async fn dial(
+    address: &BrokerAddress,
+    settings: &KafkaSettings,
+) -> Result<MaybeTlsStream<TcpStream>, ImportError> {
     let connect_result =
         timeout(HANDSHAKE_TIMEOUT, TcpStream::connect((address.host.as_str(), address.port))).await;
     let stream = connect_result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));

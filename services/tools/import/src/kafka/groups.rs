@@ -16,9 +16,9 @@ const MAX_CONCURRENT_GROUP_QUERIES: usize = 4;
 const SHARE_PROTOCOL: &str = "share";
 
 #[derive(Clone, Debug)]
-pub(crate) struct Group {
+pub(crate) struct KafkaGroup {
     pub name: String,
-    pub is_share: bool,
+    pub is_share_group: bool,
     /// Whether the group has members. Read before `positions`, so that the positions of a group without members are
     /// final.
     pub has_members: bool,
@@ -34,20 +34,20 @@ pub(crate) struct CommittedOffset {
 
 impl KafkaClient {
     /// Returns the selected groups. Each broker lists the groups that it coordinates.
-    pub async fn groups(&self, is_selected: impl Fn(&str) -> bool) -> Result<Vec<Group>, ImportError> {
+    pub async fn groups(&self, is_selected: impl Fn(&str) -> bool) -> Result<Vec<KafkaGroup>, ImportError> {
         let brokers: Vec<BrokerId> = self.broker_addresses.lock().keys().copied().collect();
         let mut listed_groups = BTreeMap::new();
         for broker in brokers {
             let response = self.call(broker, 0..=4, |_| ListGroupsRequest::default()).await?;
             check_error_code(response.error_code, || "the list of groups".to_owned())?;
             // Skip Kafka Connect workers, which do not consume topics as a group.
-            let is_consumer = |group: &ListedGroup| {
+            let is_consumer_group = |group: &ListedGroup| {
                 matches!(group.protocol_type.as_str(), "" | "consumer" | SHARE_PROTOCOL)
             };
             let selected_groups = response
                 .groups
                 .into_iter()
-                .filter(|group| is_consumer(group) && is_selected(&group.group_id));
+                .filter(|group| is_consumer_group(group) && is_selected(&group.group_id));
             listed_groups.extend(selected_groups.map(|group| (group.group_id.to_string(), (broker, group))));
         }
         let requests: Vec<_> =
@@ -59,30 +59,32 @@ impl KafkaClient {
         &self,
         broker: BrokerId,
         listed_group: ListedGroup,
-    ) -> Result<Group, ImportError> {
+    ) -> Result<KafkaGroup, ImportError> {
         let id = listed_group.group_id;
-        let subject = || format!("group {}", id.as_str());
+        let describe_group_id = || format!("group {}", id.as_str());
         let has_members = match listed_group.group_state.as_str() {
             // Before Kafka 2.6, the list has no group state.
             "" => {
                 let request = |_| DescribeGroupsRequest::default().with_groups(vec![id.clone()]);
                 let described_groups = self.call(broker, 0..=5, request).await?.groups;
-                described_groups.iter().try_for_each(|group| check_error_code(group.error_code, subject))?;
+                described_groups
+                    .iter()
+                    .try_for_each(|group| check_error_code(group.error_code, describe_group_id))?;
                 described_groups.iter().any(|group| !group.members.is_empty())
             }
             state => !matches!(state, "Empty" | "Dead"),
         };
         if listed_group.protocol_type.as_str() == SHARE_PROTOCOL {
-            return Ok(Group {
+            return Ok(KafkaGroup {
                 name: id.to_string(),
-                is_share: true,
+                is_share_group: true,
                 has_members,
                 positions: BTreeMap::new(),
             });
         }
         let request = |_| OffsetFetchRequest::default().with_group_id(id.clone()).with_topics(None);
         let response = self.call(broker, 2..=7, request).await?;
-        check_error_code(response.error_code, subject)?;
+        check_error_code(response.error_code, describe_group_id)?;
         let mut positions = BTreeMap::new();
         for topic in response.topics {
             for partition in topic.partitions {
@@ -94,7 +96,7 @@ impl KafkaClient {
                 );
             }
         }
-        Ok(Group { name: id.to_string(), is_share: false, has_members, positions })
+        Ok(KafkaGroup { name: id.to_string(), is_share_group: false, has_members, positions })
     }
 }
 
@@ -171,8 +173,10 @@ mod tests {
         let kafka = KafkaClient::new(KafkaSettings::read(Some(&address), None).unwrap());
         kafka.broker_addresses.lock().insert(BrokerId(1), kafka.settings.bootstrap_servers[0].clone());
         let groups = kafka.groups(|_| true).await.unwrap();
-        let groups: Vec<_> =
-            groups.iter().map(|group| (group.name.as_str(), group.is_share, group.has_members)).collect();
+        let groups: Vec<_> = groups
+            .iter()
+            .map(|group| (group.name.as_str(), group.is_share_group, group.has_members))
+            .collect();
         assert_eq!(groups, [("billing", false, true), ("idle", true, false), ("workers", true, true)]);
     }
 }

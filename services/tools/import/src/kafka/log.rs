@@ -78,10 +78,12 @@ impl KafkaClient {
                 leader.ok_or_else(|| ImportError::Unreachable(format!("{topic_partition} has no leader")))?;
             partitions_by_leader.entry(leader).or_default().push(topic_partition);
         }
-        let timestamp = if spec == OffsetSpec::Start { -2 } else { -1 };
+        let sentinel_timestamp = if spec == OffsetSpec::Start { -2 } else { -1 };
         let partition = |topic_partition: &&TopicPartition| {
-            let index = topic_partition.partition.0.cast_signed();
-            ListOffsetsPartition::default().with_partition_index(index).with_timestamp(timestamp)
+            let partition_index = topic_partition.partition.0.cast_signed();
+            ListOffsetsPartition::default()
+                .with_partition_index(partition_index)
+                .with_timestamp(sentinel_timestamp)
         };
         let mut requests = Vec::new();
         for (leader, topic_partitions) in partitions_by_leader {
@@ -157,8 +159,8 @@ impl KafkaClient {
             targets.iter().map(|(topic_partition, id, _)| (*id, &*topic_partition.topic)).collect();
         let mut data_by_partition = HashMap::new();
         for topic in response.responses {
-            let name_by_id = topic_names.get(&topic.topic_id).filter(|_| topic.topic.is_empty());
-            let name = name_by_id.copied().unwrap_or(topic.topic.as_str());
+            let resolved_topic_name = topic_names.get(&topic.topic_id).filter(|_| topic.topic.is_empty());
+            let name = resolved_topic_name.copied().unwrap_or(topic.topic.as_str());
             data_by_partition.extend(
                 topic
                     .partitions

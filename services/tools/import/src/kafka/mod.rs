@@ -16,20 +16,20 @@ use kafka_protocol::protocol::Request;
 use parking_lot::Mutex;
 
 use self::connection::Connection;
-pub(crate) use self::groups::{CommittedOffset, Group};
+pub(crate) use self::groups::{CommittedOffset, KafkaGroup};
 pub(crate) use self::log::{FetchResult, OffsetSpec, TopicPartition};
 pub(crate) use self::topics::{Topic, TopicConfig};
 use crate::ImportError;
-use crate::settings::{Address, KafkaSettings};
+use crate::settings::{BrokerAddress, KafkaSettings};
 
 /// A client of one Kafka cluster.
 pub(crate) struct KafkaClient {
     settings: KafkaSettings,
     /// The broker addresses from the last metadata response.
-    broker_addresses: Mutex<BTreeMap<BrokerId, Address>>,
+    broker_addresses: Mutex<BTreeMap<BrokerId, BrokerAddress>>,
     /// The broker address that last responded to `call_any_broker`.
-    last_responder: Mutex<Option<Address>>,
-    idle_connections: Mutex<HashMap<Address, Vec<Connection>>>,
+    last_responding_broker: Mutex<Option<BrokerAddress>>,
+    idle_connections: Mutex<HashMap<BrokerAddress, Vec<Connection>>>,
 }
 
 impl KafkaClient {
@@ -38,7 +38,7 @@ impl KafkaClient {
         Self {
             settings,
             broker_addresses: Mutex::default(),
-            last_responder: Mutex::default(),
+            last_responding_broker: Mutex::default(),
             idle_connections: Mutex::default(),
         }
     }
@@ -70,7 +70,7 @@ impl KafkaClient {
         versions: RangeInclusive<i16>,
         build_request: impl Fn(i16) -> R,
     ) -> Result<R::Response, ImportError> {
-        let mut addresses: Vec<Address> = self.last_responder.lock().iter().cloned().collect();
+        let mut addresses: Vec<BrokerAddress> = self.last_responding_broker.lock().iter().cloned().collect();
         for address in self.settings.bootstrap_servers.iter().chain(self.broker_addresses.lock().values()) {
             if !addresses.contains(address) {
                 addresses.push(address.clone());
@@ -81,7 +81,7 @@ impl KafkaClient {
             match self.call_address(&address, versions.clone(), &build_request).await {
                 Err(ImportError::Unreachable(reason)) => errors.push(reason),
                 response => {
-                    *self.last_responder.lock() = Some(address);
+                    *self.last_responding_broker.lock() = Some(address);
                     return response;
                 }
             }
@@ -91,13 +91,13 @@ impl KafkaClient {
 
     async fn call_address<R: Request>(
         &self,
-        address: &Address,
+        address: &BrokerAddress,
         versions: RangeInclusive<i16>,
         build_request: impl Fn(i16) -> R,
     ) -> Result<R::Response, ImportError> {
         let mut idle_connection = self.idle_connections.lock().get_mut(address).and_then(Vec::pop);
         loop {
-            let is_new = idle_connection.is_none();
+            let is_new_connection = idle_connection.is_none();
             let mut connection = match idle_connection.take() {
                 Some(connection) => connection,
                 None => Box::pin(Connection::open(address, &self.settings)).await?,
@@ -110,9 +110,12 @@ impl KafkaClient {
                 }
                 // Retry on a new connection, because brokers close those that are idle or whose authentication has
                 // expired.
-                Err(_) if !is_new => {}
+                Err(_) if !is_new_connection => {}
                 // Suggest authentication, because brokers close unauthenticated connections without an error message.
-                Err(error) if self.settings.credentials.is_none() && self.last_responder.lock().is_none() => {
+                Err(error)
+                    if self.settings.credentials.is_none()
+                        && self.last_responding_broker.lock().is_none() =>
+                {
                     return Err(ImportError::Unreachable(format!(
                         "{error}; if the broker requires authentication, set security.protocol=SASL_… in \
                          a --command-config file"

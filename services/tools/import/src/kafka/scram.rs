@@ -24,22 +24,25 @@ impl<'a> Scram<'a> {
     }
 
     /// Returns the client-first message.
-    pub fn client_first(&self) -> String {
+    pub fn client_first_message(&self) -> String {
         format!("n,,{}", self.client_first_bare())
     }
 
     /// Returns the client-final message and the expected server signature, or `None` if the server-first message is
     /// invalid.
-    pub fn client_final(&self, server_first: &str) -> Option<(String, hmac::Tag)> {
-        let nonce = attribute(server_first, "r=").filter(|nonce| nonce.starts_with(self.nonce))?;
-        let salt = STANDARD.decode(attribute(server_first, "s=")?).ok()?;
-        let iterations =
-            attribute(server_first, "i=")?.parse().ok().filter(|count| ALLOWED_ITERATIONS.contains(count))?;
+    pub fn client_final_message(&self, server_first: &str) -> Option<(String, hmac::Tag)> {
+        let nonce = scram_attribute(server_first, "r=").filter(|nonce| nonce.starts_with(self.nonce))?;
+        let salt = STANDARD.decode(scram_attribute(server_first, "s=")?).ok()?;
+        let iterations = scram_attribute(server_first, "i=")?
+            .parse()
+            .ok()
+            .filter(|count| ALLOWED_ITERATIONS.contains(count))?;
         let (pbkdf2_algorithm, hmac_algorithm) = match self.credentials.mechanism {
             SaslMechanism::ScramSha512 => (pbkdf2::PBKDF2_HMAC_SHA512, hmac::HMAC_SHA512),
             _ => (pbkdf2::PBKDF2_HMAC_SHA256, hmac::HMAC_SHA256),
         };
-        let sign = |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(hmac_algorithm, key), text.as_bytes());
+        let hmac_sign =
+            |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(hmac_algorithm, key), text.as_bytes());
         let mut salted_password = vec![0; hmac_algorithm.digest_algorithm().output_len()];
         pbkdf2::derive(
             pbkdf2_algorithm,
@@ -50,12 +53,15 @@ impl<'a> Scram<'a> {
         );
         let final_without_proof = format!("c=biws,r={nonce}");
         let auth_message = format!("{},{server_first},{final_without_proof}", self.client_first_bare());
-        let key = sign(&salted_password, "Client Key");
-        let signature =
-            sign(digest::digest(hmac_algorithm.digest_algorithm(), key.as_ref()).as_ref(), &auth_message);
-        let proof: Vec<u8> = key.as_ref().iter().zip(signature.as_ref()).map(|(a, b)| a ^ b).collect();
-        let expected_signature = sign(sign(&salted_password, "Server Key").as_ref(), &auth_message);
-        Some((format!("{final_without_proof},p={}", STANDARD.encode(proof)), expected_signature))
+        let key = hmac_sign(&salted_password, "Client Key");
+        let client_signature = hmac_sign(
+            digest::digest(hmac_algorithm.digest_algorithm(), key.as_ref()).as_ref(),
+            &auth_message,
+        );
+        let client_proof: Vec<u8> =
+            key.as_ref().iter().zip(client_signature.as_ref()).map(|(a, b)| a ^ b).collect();
+        let expected_signature = hmac_sign(hmac_sign(&salted_password, "Server Key").as_ref(), &auth_message);
+        Some((format!("{final_without_proof},p={}", STANDARD.encode(client_proof)), expected_signature))
     }
 
     fn client_first_bare(&self) -> String {
@@ -65,13 +71,14 @@ impl<'a> Scram<'a> {
 
 /// Returns whether the server-final message proves that the server knows the password.
 pub(super) fn verify_server_signature(server_final: &str, expected_signature: &hmac::Tag) -> bool {
-    let signature = attribute(server_final, "v=").and_then(|signature| STANDARD.decode(signature).ok());
-    signature.is_some_and(|signature| {
-        constant_time::verify_slices_are_equal(&signature, expected_signature.as_ref()).is_ok()
+    let client_signature = scram_attribute(server_final, "v=")
+        .and_then(|client_signature| STANDARD.decode(client_signature).ok());
+    client_signature.is_some_and(|client_signature| {
+        constant_time::verify_slices_are_equal(&client_signature, expected_signature.as_ref()).is_ok()
     })
 }
 
-fn attribute<'a>(message: &'a str, name: &str) -> Option<&'a str> {
+fn scram_attribute<'a>(message: &'a str, name: &str) -> Option<&'a str> {
     message.split(',').find_map(|part| part.strip_prefix(name))
 }
 
@@ -87,10 +94,10 @@ mod tests {
             password: "pencil".into(),
         };
         let scram = Scram::new(&credentials, "rOprNGfwEbeRWgbNEkqO");
-        assert_eq!(scram.client_first(), "n,,n=user,r=rOprNGfwEbeRWgbNEkqO");
+        assert_eq!(scram.client_first_message(), "n,,n=user,r=rOprNGfwEbeRWgbNEkqO");
         let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
         let server_first = format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096");
-        let (client_final, expected_signature) = scram.client_final(&server_first).unwrap();
+        let (client_final, expected_signature) = scram.client_final_message(&server_first).unwrap();
         assert_eq!(client_final, format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="));
         assert!(verify_server_signature(
             "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=",
@@ -103,7 +110,7 @@ mod tests {
         for invalid_message in
             [server_first.replace("rOpr", "xxxx"), server_first.replace("4096", "1"), String::new()]
         {
-            assert!(scram.client_final(&invalid_message).is_none(), "{invalid_message}");
+            assert!(scram.client_final_message(&invalid_message).is_none(), "{invalid_message}");
         }
     }
 }

@@ -8,7 +8,7 @@ use kafka_protocol::messages::{BrokerId, DescribeConfigsRequest, MetadataRequest
 use super::{KafkaClient, check_error_code};
 use crate::ImportError;
 use crate::journal_entry::SourceTopic;
-use crate::settings::Address;
+use crate::settings::BrokerAddress;
 
 const TOPIC_RESOURCE_TYPE: i8 = 2;
 
@@ -30,10 +30,10 @@ impl KafkaClient {
         let brokers = response.brokers.iter().filter_map(|broker| {
             Some((
                 broker.node_id,
-                Address { host: broker.host.to_string(), port: broker.port.try_into().ok()? },
+                BrokerAddress { host: broker.host.to_string(), port: broker.port.try_into().ok()? },
             ))
         });
-        let brokers: BTreeMap<BrokerId, Address> = brokers.collect();
+        let brokers: BTreeMap<BrokerId, BrokerAddress> = brokers.collect();
         if brokers.is_empty() {
             return Err(ImportError::Unreachable(
                 "Kafka returned no brokers: it may still be starting".to_owned(),
@@ -64,9 +64,10 @@ impl KafkaClient {
         let mut configs = TopicConfig::new();
         for result in self.call_any_broker(1..=4, request).await?.results {
             check_error_code(result.error_code, || format!("the configuration of topic {topic}"))?;
-            let entries = result.configs.into_iter();
-            configs
-                .extend(entries.filter_map(|entry| Some((entry.name.to_string(), entry.value?.to_string()))));
+            let config_entries = result.configs.into_iter();
+            configs.extend(
+                config_entries.filter_map(|entry| Some((entry.name.to_string(), entry.value?.to_string()))),
+            );
         }
         Ok(configs)
     }

@@ -26,7 +26,7 @@ pub enum Command {
 pub struct Grant {
     /// Principal: user:NAME@example.com or service:NAME.
     principal: String,
-    #[arg(help = format!("Role: {}", human::one_of(Role::ALL.iter().map(|role| role.as_str()))))]
+    #[arg(help = format!("Role: {}", human::join_with_or(Role::ALL.iter().map(|role| role.as_str()))))]
     role: Role,
     /// Resource that the role applies to: STREAM, STREAM@GROUP, PREFIX*, TENANT/STREAM, TENANT/* or cluster. The stream
     /// does not have to exist yet. For the billing role, the resource must be `cluster`.
@@ -62,16 +62,16 @@ impl From<v1::Grant> for GrantRow {
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(grant) => {
-            let wire_grant = grant.to_proto().await?;
+            let proto_grant = grant.to_proto().await?;
             let admin = grant.connection.admin()?;
-            let created = admin.create_grant(wire_grant.clone()).await;
-            let created = suggest::for_grant(&admin, &wire_grant, created).await?;
-            print_result(if created { "now has role" } else { "already has role" }, &wire_grant);
+            let was_created = admin.create_grant(proto_grant.clone()).await;
+            let was_created = suggest::for_grant(&admin, &proto_grant, was_created).await?;
+            print_result(if was_created { "now has role" } else { "already has role" }, &proto_grant);
         }
         Command::Delete(DeleteArgs { inner: grant, ignore_not_found }) => {
-            let wire_grant = grant.to_proto().await?;
-            let was_deleted = grant.connection.admin()?.delete_grant(wire_grant.clone()).await?;
-            print_result(if was_deleted { "no longer has role" } else { "does not have role" }, &wire_grant);
+            let proto_grant = grant.to_proto().await?;
+            let was_deleted = grant.connection.admin()?.delete_grant(proto_grant.clone()).await?;
+            print_result(if was_deleted { "no longer has role" } else { "does not have role" }, &proto_grant);
             return Ok(if was_deleted || ignore_not_found { Exit::Ok } else { Exit::Rejected });
         }
         Command::List(List { json, connection }) => {

@@ -63,8 +63,8 @@ pub async fn run(command: Command) -> Outcome {
                         &serde_json::json!({ "principal": principal, "tenant": tenant, "automatic": automatic }),
                     )?;
                 } else {
-                    let note = if automatic { " (automatic)" } else { "" };
-                    output::line(format_args!("{principal:<32} {tenant}{note}"))?;
+                    let automatic_suffix = if automatic { " (automatic)" } else { "" };
+                    output::line(format_args!("{principal:<32} {tenant}{automatic_suffix}"))?;
                 }
             }
         }

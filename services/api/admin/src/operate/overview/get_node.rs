@@ -4,7 +4,7 @@ use meridian_metadata::catalog::MAX_FEATURE_LEVEL;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::admin::Admin;
-use meridian_reads::node_report::usage;
+use meridian_reads::node_report::node_usage;
 
 /// Describes this node.
 ///
@@ -27,7 +27,7 @@ pub(crate) async fn describe_node(
     let metrics = node_info.metrics().await;
     Ok(v1::GetNodeResponse {
         node: Some(node),
-        usage: usage(admin.reads()),
+        usage: node_usage(admin.reads()),
         configuration: node_info.configuration(),
         metrics,
         log: node_info.recent_warnings(usize::try_from(request.log_lines).unwrap_or(usize::MAX)),

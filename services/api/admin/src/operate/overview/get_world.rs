@@ -18,8 +18,10 @@ pub(crate) async fn cluster_overview(
 ) -> Result<v1::GetWorldResponse, ApiError> {
     admin.check_readable()?;
     let region_rows = admin.region_rows();
-    let id = |catalog_entry: &v1::Region| RegionId(u16::try_from(catalog_entry.id).unwrap_or_default());
-    join_all(region_rows.iter().map(|catalog_entry| refresh_region(admin, id(catalog_entry)))).await;
+    let region_id_of =
+        |catalog_entry: &v1::Region| RegionId(u16::try_from(catalog_entry.id).unwrap_or_default());
+    join_all(region_rows.iter().map(|catalog_entry| refresh_region(admin, region_id_of(catalog_entry))))
+        .await;
     let at_ms = admin.clock().now().0;
     let history_start_ms = match request.history_ms {
         0 => u64::MAX,
@@ -28,12 +30,18 @@ pub(crate) async fn cluster_overview(
     let nodes = admin.node_rows();
     let reports = region_rows.into_iter().map(|catalog_entry| {
         let (status, error) =
-            admin.reads().overview_state().cached_status(id(&catalog_entry), history_start_ms);
+            admin.reads().overview_state().cached_status(region_id_of(&catalog_entry), history_start_ms);
         let nodes = nodes.iter().filter(|node| node.region == catalog_entry.name);
         let nodes = nodes.map(|node| v1::WorldNode { node: Some(node.clone()), usage: None }).collect();
-        let v1::Region { id, name, incarnation, shards } = catalog_entry;
-        let catalog_entry =
-            v1::WorldRegion { id, name, incarnation, shards, nodes, ..v1::WorldRegion::default() };
+        let v1::Region { id: region_id_of, name, incarnation, shards } = catalog_entry;
+        let catalog_entry = v1::WorldRegion {
+            id: region_id_of,
+            name,
+            incarnation,
+            shards,
+            nodes,
+            ..v1::WorldRegion::default()
+        };
         RegionReport { catalog_entry, status, error }
     });
     let (regions, links) = build_overview(&reports.collect::<Vec<_>>());

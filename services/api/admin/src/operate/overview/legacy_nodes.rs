@@ -17,12 +17,12 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Builds a region's report from the responses of its 0.1.0 nodes.
 pub(super) async fn query_legacy_region(nodes: &[Arc<NodeRow>]) -> Result<v1::RegionWord, String> {
-    let query = join_all(nodes.iter().map(|node| async {
+    let node_queries = join_all(nodes.iter().map(|node| async {
         let (lag, topology) =
             join(fetch_legacy_lag(&node.client_address), fetch_legacy_topology(&node.client_address)).await;
         (lag.map_err(|error| format!("node {}: {error}", node.id)), topology)
     }));
-    let (lags, topologies): (Vec<_>, Vec<_>) = query.await.into_iter().unzip();
+    let (lags, topologies): (Vec<_>, Vec<_>) = node_queries.await.into_iter().unzip();
     let lag = merge_lag_reports(lags)?;
     let topology = topologies.into_iter().find_map(Result::ok).unwrap_or_default();
     let region = topology.regions.into_iter().find(|region| region.name == topology.region);
@@ -50,6 +50,6 @@ async fn fetch_legacy_topology(address: &str) -> Result<v1::GetTopologyResponse,
 }
 
 async fn with_timeout<T>(query: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let timed_out = |_| Err("timed out waiting for a response".to_owned());
-    tokio::time::timeout(QUERY_TIMEOUT, query).await.unwrap_or_else(timed_out)
+    let timeout_error = |_| Err("timed out waiting for a response".to_owned());
+    tokio::time::timeout(QUERY_TIMEOUT, query).await.unwrap_or_else(timeout_error)
 }

@@ -15,7 +15,7 @@ use meridian_reads::node_report::node_report;
 /// NOT_READY if this node cannot report yet.
 pub(super) async fn region_report(admin: &Admin, since_ms: u64) -> Result<v1::RegionWord, ApiError> {
     let mut report = current_region_report(admin).await?;
-    admin.reads().overview_state().history.lock().attach_since(since_ms, &mut report);
+    admin.reads().overview_state().history.lock().attach_missing_samples(since_ms, &mut report);
     Ok(report)
 }
 
@@ -32,7 +32,7 @@ pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWor
         (node, report)
     }));
     let (at_risk, nodes) = join(admin.at_risk(), nodes).await;
-    let (outbound, at_risk) = at_risk?;
+    let (outbound_links, at_risk) = at_risk?;
     let ingest_rates = sum_ingest_rates(&nodes);
     let (mut node_rows, mut inbound_links) = (Vec::new(), Vec::new());
     for (node, report) in nodes {
@@ -42,16 +42,16 @@ pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWor
     }
     let region =
         admin.region_rows().into_iter().find(|row| row.name == local_region_name).unwrap_or_default();
-    let parts = RegionStatusParts {
+    let status_parts = RegionStatusParts {
         region,
-        inbound: merge_links(inbound_links),
-        outbound,
+        inbound_links: merge_links(inbound_links),
+        outbound_links,
         at_risk: Some(at_risk),
         nodes: node_rows,
         ingest_rates,
     };
     let history = admin.reads().overview_state().history.lock();
-    let report = parts.into_status_at(admin.clock().now().0, &history);
+    let report = status_parts.into_status_at(admin.clock().now().0, &history);
     Ok(v1::RegionWord { node: admin.local_node().node.0, ..report })
 }
 

@@ -32,8 +32,8 @@ pub async fn run_overview_sampler(admin: Admin) {
         if last_disk_period.replace(sample_period) != Some(sample_period) {
             sample_disk(&admin).await;
         }
-        // A failed region sample is retried on every tick, so that a starting node takes its first as soon as it is
-        // ready.
+        // If sampling the region's status fails, retry on every tick, so that a starting node takes its first sample
+        // as soon as the node is ready.
         if last_region_period != Some(sample_period)
             && sample_region(&admin, sample_period * SAMPLE_INTERVAL_MS).await
         {
@@ -50,8 +50,12 @@ async fn recover_history(admin: &Admin) {
         let query = query_node(admin, NodeId(node.id), 0);
         if let Ok(Ok(mut report)) = tokio::time::timeout(HISTORY_FETCH_TIMEOUT, query).await {
             let samples = report.region.as_ref().map_or(0, |region| region.history.len());
-            tracing::debug!(node = node.id, samples, "loaded the last hour of metrics history from another node");
-            admin.reads().overview_state().history.lock().absorb(&mut report);
+            tracing::debug!(
+                node = node.id,
+                samples,
+                "loaded the last hour of metrics history from another node"
+            );
+            admin.reads().overview_state().history.lock().take_samples_from(&mut report);
             return;
         }
     }

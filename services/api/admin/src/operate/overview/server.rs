@@ -34,8 +34,8 @@ impl WorldService for OverviewServer {
         &self,
         request: Request<v1::TellRegionRequest>,
     ) -> Result<Response<v1::RegionWord>, Status> {
-        let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
-        let admin = self.admin.get().ok_or_else(not_ready)?;
+        let not_ready_error = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
+        let admin = self.admin.get().ok_or_else(not_ready_error)?;
         let (_, extensions, request) = request.into_parts();
         let hello = request.from.as_ref().ok_or_else(|| {
             ApiError::new(

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_quota::{RateExceeded, UsageMark};
+use meridian_quota::{RateExceeded, UsageSnapshot};
 use meridian_wire::{ApiError, v1};
 use tokio::time::Instant;
 
@@ -44,7 +44,7 @@ impl Account {
         node_budgets: &Budgets,
         now: Duration,
     ) -> Self {
-        let allowance = |kind: LimitKind| {
+        let build_allowance = |kind: LimitKind| {
             let (limit, previous) =
                 (kind.value_in(quota)?, previous.and_then(|previous| previous.allowance(kind)));
             Some(match previous {
@@ -62,7 +62,7 @@ impl Account {
         let reader_budgets = quota.egress_bytes_per_second.map(|_| reader_budgets());
         Self {
             subject: subject.to_owned(),
-            allowances: LimitKind::ALL.into_iter().filter_map(allowance).collect(),
+            allowances: LimitKind::ALL.into_iter().filter_map(build_allowance).collect(),
             reader_budgets,
         }
     }
@@ -116,17 +116,17 @@ impl CallerQuotas {
     fn most_exceeded_limit<'a>(
         &'a self,
         rate_limits: &'a [LimitKind],
-    ) -> Option<(&'a Arc<Allowance>, UsageMark, RateExceeded)> {
+    ) -> Option<(&'a Arc<Allowance>, UsageSnapshot, RateExceeded)> {
         let overage = |allowance: &'a Arc<Allowance>| {
-            let mark = allowance.usage_mark();
-            Some((allowance, mark, allowance.overage(mark, self.started_at.elapsed())?))
+            let usage_snapshot = allowance.usage_snapshot();
+            Some((allowance, usage_snapshot, allowance.overage(usage_snapshot, self.started_at.elapsed())?))
         };
-        self.allowances(rate_limits).filter_map(overage).max_by_key(|(.., overage)| overage.wait)
+        self.allowances(rate_limits).filter_map(overage).max_by_key(|(.., overage)| overage.throttle_time)
     }
 
     /// Returns how long the caller would have to wait for these rate limits.
     pub fn wait_time(&self, rate_limits: &[LimitKind]) -> Duration {
-        self.most_exceeded_limit(rate_limits).map_or(Duration::ZERO, |(.., overage)| overage.wait)
+        self.most_exceeded_limit(rate_limits).map_or(Duration::ZERO, |(.., overage)| overage.throttle_time)
     }
 
     /// Admits the caller immediately if its wait would be at most `grace`.
@@ -135,20 +135,21 @@ impl CallerQuotas {
     /// QUOTA_EXCEEDED.
     pub fn check(&self, rate_limits: &[LimitKind], grace: Duration) -> Result<(), ApiError> {
         match self.most_exceeded_limit(rate_limits) {
-            Some((allowance, _, overage)) if overage.wait > grace => {
+            Some((allowance, _, overage)) if overage.throttle_time > grace => {
                 Err(allowance.rate_exceeded_error(overage))
             }
             _ => Ok(()),
         }
     }
 
-    /// Starts a wait for the current debt of these rate limits to be paid off. Returns `None` if no wait is needed.
+    /// Starts waiting until the caller's earlier usage is back within these rate limits. Returns `None` if no wait is
+    /// needed.
     pub fn throttle(&self, rate_limits: &[LimitKind]) -> Option<Throttle> {
-        let (allowance, usage_mark, _) = self.most_exceeded_limit(rate_limits)?;
+        let (allowance, usage_snapshot, _) = self.most_exceeded_limit(rate_limits)?;
         allowance.record_limited();
         Some(Throttle {
             allowance: allowance.clone(),
-            usage_mark,
+            usage_snapshot,
             started_at: self.started_at,
             last_polled_at: Instant::now(),
         })
@@ -177,10 +178,11 @@ impl CallerQuotas {
     }
 }
 
-/// A wait until earlier usage of a rate limit is paid off. The waiter has consumed nothing, so cancelling is free.
+/// A caller's wait until earlier usage is back within a rate limit. The caller has consumed no quota yet, so the wait
+/// can safely be cancelled.
 pub struct Throttle {
     allowance: Arc<Allowance>,
-    usage_mark: UsageMark,
+    usage_snapshot: UsageSnapshot,
     started_at: Instant,
     last_polled_at: Instant,
 }
@@ -204,9 +206,9 @@ impl Throttle {
         if self.allowance.is_retired() {
             return ThrottleStatus::LimitChanged;
         }
-        let overage = self.allowance.overage(self.usage_mark, now - self.started_at);
+        let overage = self.allowance.overage(self.usage_snapshot, now - self.started_at);
         overage.map_or(ThrottleStatus::Ready, |overage| {
-            ThrottleStatus::WaitUntil(now + overage.wait.min(RECHECK_INTERVAL))
+            ThrottleStatus::WaitUntil(now + overage.throttle_time.min(RECHECK_INTERVAL))
         })
     }
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use meridian_quota::{
-    ConnectionLimiter, RateCounter, RateExceeded, RateShare, RefillClock, UsageMark, node_connection_limit,
+    ConnectionLimiter, RateCounter, RateExceeded, RateShare, RefillClock, UsageSnapshot,
+    node_connection_limit,
 };
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use super::limit::LimitKind;
 
 /// A limit is reported as reached for this long after it last throttled a caller.
-const LIMIT_REACHED_HOLD_TIME: Duration = Duration::from_secs(10);
+const REPORT_REACHED_DURATION: Duration = Duration::from_secs(10);
 /// Time constant of the moving average of the reported rate.
 const SMOOTHING_TIME_CONSTANT: Duration = Duration::from_secs(2);
 /// Upper bound on the suggested retry delay, because the quota may be raised in the meantime.
@@ -85,7 +86,7 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// Creates a limit that replaces `previous`, whose debt is forgiven.
+    /// Creates a quota limit that replaces `previous`. Usage in excess of the previous rate limit is not carried over.
     pub fn new(subject: &str, kind: LimitKind, limit: u64, previous: Option<&Self>, now: Duration) -> Self {
         let usage = previous.map_or_else(Arc::default, |previous| previous.usage.clone());
         if previous.is_none() {
@@ -114,13 +115,14 @@ impl Allowance {
     }
 
     /// Returns a snapshot of the total consumed so far, for use with [`Self::overage`].
-    pub fn usage_mark(&self) -> UsageMark {
-        self.rate_counter.mark()
+    pub fn usage_snapshot(&self) -> UsageSnapshot {
+        self.rate_counter.snapshot()
     }
 
-    /// Returns the excess and wait time for a caller that arrived at `mark`, or `None` if it may proceed.
-    pub fn overage(&self, mark: UsageMark, now: Duration) -> Option<RateExceeded> {
-        self.refill_clock.load().throttle(mark, now)
+    /// Returns the excess usage and the wait time for a caller that took `usage_snapshot` on arrival, or `None` if the
+    /// caller may proceed.
+    pub fn overage(&self, usage_snapshot: UsageSnapshot, now: Duration) -> Option<RateExceeded> {
+        self.refill_clock.load().throttle(usage_snapshot, now)
     }
 
     /// Returns the slots of a connection limit.
@@ -160,7 +162,7 @@ impl Allowance {
 
     /// Counts a rejection by a rate limit and returns its error.
     pub fn rate_exceeded_error(&self, overage: RateExceeded) -> ApiError {
-        let wait = overage.wait.min(MAX_RETRY_AFTER);
+        let wait = overage.throttle_time.min(MAX_RETRY_AFTER);
         let advice = format!("try again in {} ms", wait.as_millis());
         self.reject(Reason::QuotaExceeded, overage.excess_units, &advice).retry_after(wait)
     }
@@ -234,11 +236,14 @@ impl Allowance {
         };
         let reached = observed_usage
             .reached_at
-            .is_some_and(|reached_time| now.saturating_sub(reached_time) < LIMIT_REACHED_HOLD_TIME);
+            .is_some_and(|reached_time| now.saturating_sub(reached_time) < REPORT_REACHED_DURATION);
         observed_usage.status.is_reached = reached || peers.demands.iter().any(|peer| peer.reached);
         if let Some(local_used) = used {
-            let total = peers.demands.iter().fold(local_used, |total, peer| total.saturating_add(peer.used));
-            observed_usage.status.used = Some(total);
+            let region_usage = peers
+                .demands
+                .iter()
+                .fold(local_used, |region_usage, peer| region_usage.saturating_add(peer.used));
+            observed_usage.status.used = Some(region_usage);
         }
         let (used, limit) = (used.unwrap_or(0), self.kind as u32);
         let demand = || v1::QuotaDemand { subject: self.subject.clone(), limit, owed, used, reached };
@@ -249,12 +254,12 @@ impl Allowance {
     /// Recomputes this node's share of the rate limit. Returns the node's debt: the usage not yet covered by refills.
     fn update_rate_share(&self, peers: &PeerDemands<'_>, now: Duration) -> f64 {
         let refill_clock = self.refill_clock.load();
-        let owed = refill_clock.debt(self.rate_counter.mark(), now);
+        let local_debt = refill_clock.debt(self.rate_counter.snapshot(), now);
         let peer_debts: Vec<f64> = peers.demands.iter().map(|peer| peer.owed).collect();
-        let share = RateShare::compute(self.limit, owed, &peer_debts, peers.node_count);
+        let share = RateShare::compute(self.limit, local_debt, &peer_debts, peers.node_count);
         if share != refill_clock.share() {
             self.refill_clock.store(Arc::new(refill_clock.with_share(share, now)));
         }
-        owed
+        local_debt
     }
 }

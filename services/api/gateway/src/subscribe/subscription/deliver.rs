@@ -36,7 +36,7 @@ const UNKNOWN_OUTCOME_REASON: &str = "this region does not know whether the tran
  to be committed, these offsets can be read again";
 /// How often a reader of individual events is sent a cursor, since it cannot derive one itself.
 const CURSOR_SEND_INTERVAL: Duration = Duration::from_secs(1);
-/// How often an idle subscription sends a mark. Many proxies close streams that are idle for a minute.
+/// How often an idle subscription sends a keepalive message. Many proxies close streams that are idle for a minute.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 /// Limits the lanes per send, so that the subscription stays responsive to its other inputs.
 const MAX_LANES_PER_SEND: usize = 16;
@@ -104,7 +104,8 @@ impl Subscription {
             None => self.read_lane(due_read, out).await?,
         };
         let Some((mut batches, end, permit)) = read else { return Ok(false) };
-        // Checked after the read, which may have returned events stored after a partition increase.
+        // Check the group's assignment after the read, because the read may have returned events stored after a
+        // partition increase.
         if self.is_assignment_stale() {
             self.plan.mark_behind(due_read.lane);
             return Ok(false);
@@ -141,11 +142,12 @@ impl Subscription {
             .await?;
         }
         let selections = self.format.time_filter().select(batches);
-        let size = |selections: &BatchSelection| match selections {
+        let selection_bytes = |selections: &BatchSelection| match selections {
             BatchSelection::Deliver(batch, _) => batch.batch.len(),
             BatchSelection::Skipped { .. } => 0,
         };
-        let bytes = selections.iter().map(|selections| size(selections) + RESPONSE_OVERHEAD_BYTES).sum();
+        let bytes =
+            selections.iter().map(|selections| selection_bytes(selections) + RESPONSE_OVERHEAD_BYTES).sum();
         self.packer.start_lane(permit, bytes);
         self.pack_batches(due_read.lane, selections, out).await?;
         self.packer.finish_lane();
@@ -161,11 +163,11 @@ impl Subscription {
     ) -> Result<(), CloseReason> {
         let mut tracker = DeliveryTracker::new(lane, self.format.min_event_time(), self.gateway.traces());
         let is_shared = self.key_index.is_none() && self.stream_readers.should_share_responses();
-        let form = self.format.shared_form().filter(|_| is_shared).map(|form| (lane, form));
+        let cache_key = self.format.shared_form().filter(|_| is_shared).map(|cache_key| (lane, cache_key));
         let mut selections = selections.into_iter();
         loop {
-            if let Some(form) = form {
-                let copied = self.packer.add_shared(&self.stream_readers, form, selections.as_slice());
+            if let Some(cache_key) = cache_key {
+                let copied = self.packer.add_shared(&self.stream_readers, cache_key, selections.as_slice());
                 if copied.batch_count > 0 {
                     self.credit_bytes = self.credit_bytes.saturating_sub(saturating_i64(copied.credit));
                     self.record_copied(lane, selections.by_ref().take(copied.batch_count), &mut tracker);
@@ -190,9 +192,10 @@ impl Subscription {
                 self.record_delivery(lane, events, bytes * events / total_events);
                 tracker.add(&batch, first);
             }
-            let shared =
-                form.filter(|_| first == batch.base_offset).map(|form| (form, (first, batch.next_offset())));
-            if shared.is_some() {
+            let shared_entry = cache_key
+                .filter(|_| first == batch.base_offset)
+                .map(|cache_key| (cache_key, (first, batch.next_offset())));
+            if shared_entry.is_some() {
                 self.packer.start_sharing();
             }
             match split {
@@ -204,8 +207,8 @@ impl Subscription {
                     }
                 }
             }
-            if let Some((form, batch)) = shared {
-                self.packer.finish_sharing(&self.stream_readers, form, batch);
+            if let Some((cache_key, batch)) = shared_entry {
+                self.packer.finish_sharing(&self.stream_readers, cache_key, batch);
             }
             self.packer.mark_packed(bytes);
         }
@@ -262,8 +265,8 @@ impl Subscription {
         Ok(())
     }
 
-    /// Prepares a batch for splitting and returns the permit for the extra memory, or `None` if the batch is sent
-    /// unchanged. Holders of this permit never wait for a delivery permit, so there is no deadlock.
+    /// Prepares a batch for splitting and reserves the extra memory. Returns `None` if the batch is sent unchanged. A
+    /// holder of this reservation never waits for the delivery budget, so there is no deadlock.
     async fn split_batch(
         &self,
         out: &ResponseStream<ResponseChunk>,
@@ -313,7 +316,7 @@ impl Subscription {
         due_read: DueRead,
         out: &ResponseStream<ResponseChunk>,
     ) -> Result<Option<LaneRead>, CloseReason> {
-        let (gateway, holdings) = (self.gateway.clone(), self.holdings.clone());
+        let (gateway, holdings) = (self.gateway.clone(), self.remote_ranges.clone());
         let (budget, limit) = self.read_budget();
         let DueRead { lane, shard, from_offset, source } = due_read;
         let reader = LaneReader {
@@ -321,10 +324,10 @@ impl Subscription {
             lane,
             start_offset: from_offset,
             max_bytes: self.merge_read_limit(lane, limit),
-            mode: ReadMode::Subscription,
+            read_mode: ReadMode::Subscription,
             source,
             remote_ranges: (self.can_read_remote() && self.plan.has_known_start(lane)).then_some(&*holdings),
-            budget: &budget,
+            memory_budget: &budget,
             holds_memory: false,
         };
         let mut gap = self.gaps.remove(&lane);
@@ -395,7 +398,7 @@ impl Subscription {
         !self.is_deleted && self.key_index.is_none()
     }
 
-    /// Builds a mark with the cursor and whether the reader has caught up.
+    /// Builds a mark: a progress message with the cursor and whether the reader has caught up.
     pub(super) fn build_mark(&mut self) -> ResponseKind {
         self.last_mark_at = Instant::now();
         let caught_up = self.caught_up_sent && self.plan.has_caught_up() && self.gateway.is_ready();
@@ -404,12 +407,13 @@ impl Subscription {
         ResponseKind::Mark(v1::Mark { cursor, caught_up, stalled: self.reported_stalls.clone() })
     }
 
-    /// When an idle subscription's next mark is due.
+    /// Returns when an idle subscription's next keepalive message is due.
     pub(super) fn next_keepalive_at(&self) -> Instant {
         self.last_sent_at + KEEPALIVE_INTERVAL
     }
 
-    /// Sends a mark only if the queue is empty. A reader with pending responses needs no keepalive.
+    /// Sends `mark` as a keepalive, but only if the response queue is empty. A reader with pending responses needs no
+    /// keepalive.
     pub(super) fn send_keepalive(&mut self, out: &ResponseStream<ResponseChunk>, mark: ResponseKind) {
         let _ = out.sender.try_send((encode_response(mark), BytePermit::default()));
         self.last_sent_at = Instant::now();

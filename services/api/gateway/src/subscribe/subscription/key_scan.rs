@@ -70,9 +70,9 @@ impl KeyIndex {
     /// Schedules a scan if one is needed before `batches` can be delivered, and returns whether it did.
     pub fn schedule_scan_for(&mut self, batches: &[LaneBatch]) -> bool {
         let first_batch = batches.iter().find(|batch| batch.event_count > 0);
-        let since = first_batch
+        let lookback_hlc = first_batch
             .and_then(|first_batch| self.newest_by_key.lock().required_lookback(Hlc(first_batch.hlc)));
-        self.pending_scan = since.map(KeyScan::Since);
+        self.pending_scan = lookback_hlc.map(KeyScan::Since);
         self.needs_scan()
     }
 }
@@ -119,11 +119,15 @@ impl KeyScanner {
     async fn scan_unread(self, cursor: Cursor) -> Result<Vec<UnindexedRange>, ApiError> {
         let mut unindexed = Vec::new();
         for extent in self.extents_covering(&cursor).await? {
-            let Extent { lane, start, end, .. } = extent;
-            let indexed_from = cursor.next(lane.origin, lane.partition).max(start);
-            self.index_range(lane, indexed_from, self.gateway.reads().blocked_at(&extent).unwrap_or(end))
-                .await?;
-            unindexed.push(UnindexedRange { lane, start, indexed_from });
+            let Extent { lane, start_offset, end_offset, .. } = extent;
+            let indexed_from = cursor.next(lane.origin, lane.partition).max(start_offset);
+            self.index_range(
+                lane,
+                indexed_from,
+                self.gateway.reads().blocked_at(&extent).unwrap_or(end_offset),
+            )
+            .await?;
+            unindexed.push(UnindexedRange { lane, start: start_offset, indexed_from });
         }
         Ok(unindexed)
     }
@@ -160,7 +164,7 @@ impl KeyScanner {
                 extents => extents?,
             };
             let ends: BTreeMap<Lane, Offset> =
-                extents.iter().map(|extent| (extent.lane, extent.end)).collect();
+                extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
             let is_stored = |(lane, next): &(Lane, Offset)| ends.get(lane).is_some_and(|end| end >= next);
             let missing_position =
                 cursor.lanes().filter(|(_, next)| *next > Offset::ZERO).find(|read| !is_stored(read));
@@ -209,12 +213,12 @@ impl KeyScanner {
             // Batches are decompressed one at a time, so one batch's worth of memory is enough.
             let _decompress_permit =
                 self.gateway.budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
-            let newest = self.newest_by_key.clone();
+            let key_index = self.newest_by_key.clone();
             let task = tokio::task::spawn_blocking(move || {
-                let mut newest = newest.lock();
+                let mut key_index = key_index.lock();
                 let mut events =
                     batches.into_iter().filter(|batch| batch.event_count > 0 && !batch.is_hidden());
-                events.try_for_each(|batch| newest.index_batch(lane, batch))
+                events.try_for_each(|batch| key_index.index_batch(lane, batch))
             });
             task.await.map_err(|_| self.gateway.not_ready_error())??;
         }
@@ -242,8 +246,8 @@ impl KeyScanner {
 
     async fn try_read(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
         let gateway = &self.gateway;
-        let limit = gateway.config().subscriber_buffer_bytes;
-        let read = || read_in_region(gateway.reads(), lane, from, limit).map_ok(committed_view);
-        read_with_permit(&gateway.budgets().delivery, limit, read).await
+        let max_bytes = gateway.config().subscriber_buffer_bytes;
+        let read = || read_in_region(gateway.reads(), lane, from, max_bytes).map_ok(committed_view);
+        read_with_permit(&gateway.budgets().delivery, max_bytes, read).await
     }
 }

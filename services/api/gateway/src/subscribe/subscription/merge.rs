@@ -18,7 +18,7 @@ use crate::subscribe::lane_merge::LaneMerge;
 use crate::subscribe::read_plan::{DueRead, ReadPlan};
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::lane_watch::LaneWatch;
-use meridian_reads::origin_ends_cache::{OriginEnds, SharedEnds};
+use meridian_reads::origin_ends_cache::{OriginEnds, SharedOriginEnds};
 use meridian_transport::byte_budget::BytePermit;
 
 /// Read size shared by a lane family (the lanes that may hold the same keys) while its lanes wait for each other.
@@ -27,14 +27,14 @@ const MIN_READ_BYTES: usize = 4 * 1024;
 /// Maximum bytes buffered for one lane. Larger reads are discarded and read again.
 const MAX_LANE_BUFFER_BYTES: usize = 128 * 1024;
 /// How often to look up the time of a partition increase while it is unknown.
-const HORIZON_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
+const INCREASE_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The lane merge and its buffers for one subscription.
 pub(super) struct MergeState {
     lane_merge: LaneMerge,
     buffers: BTreeMap<Lane, HeldBackBatches>,
     /// When the time of the partition increase was last looked up for each origin.
-    horizon_checked_at: BTreeMap<Origin, Instant>,
+    increase_looked_up_at: BTreeMap<Origin, Instant>,
     unread_bounds: UnreadBounds,
 }
 
@@ -44,7 +44,7 @@ impl MergeState {
         Self {
             lane_merge: LaneMerge::default(),
             buffers: BTreeMap::new(),
-            horizon_checked_at: BTreeMap::new(),
+            increase_looked_up_at: BTreeMap::new(),
             unread_bounds,
         }
     }
@@ -58,7 +58,7 @@ struct UnreadBounds {
 }
 
 struct MirrorEnds {
-    shared_ends: Arc<SharedEnds>,
+    shared_ends: Arc<SharedOriginEnds>,
     /// The snapshot of the origin's end offsets that the merge currently uses.
     ends: Arc<OriginEnds>,
 }
@@ -131,7 +131,7 @@ impl Subscription {
         if let Some(merge) = &self.merge
             && let Some(MirrorEnds { shared_ends, ends }) = merge.unread_bounds.mirrors.get(&lane.origin)
             && let Some(hlc) = merge.lane_merge.held_back_hlc(lane)
-            && shared_ends.request(ends, hlc, &self.notify, Instant::now())
+            && shared_ends.request_refresh(ends, hlc, &self.notify, Instant::now())
         {
             self.gateway.reads().spawn_origin_lookups(lane.stream, lane.origin, shared_ends.clone());
         }
@@ -165,7 +165,8 @@ impl Subscription {
     pub(super) fn take_buffered(&mut self, due: DueRead) -> Option<(Vec<LaneBatch>, Offset)> {
         let mut buffer = self.merge.as_mut()?.buffers.remove(&due.lane)?;
         if buffer.batches.first()?.base_offset > due.from_offset {
-            // A gap is reported from a fresh read, after other regions were asked for its events.
+            // Events are missing before the buffered batches. Read the lane again, because a gap is reported only
+            // after other regions were asked for those events.
             return None;
         }
         let (limit, end) = (self.read_budget().1, buffer.end);
@@ -192,15 +193,15 @@ impl Subscription {
         let Some(partitions) = self.merge.as_ref().map(|merge| merge.lane_merge.partition_count()) else {
             return true;
         };
-        // Check for new partitions and appends after the read, so that everything stored before its batches is
-        // covered.
+        // Check for new partitions and appends after the read, so that the merge knows of every event stored before
+        // these batches.
         let row = self.gateway.readable_stream(self.stream, self.is_deleted);
         if let Some(row) = row.filter(|row| row.settings.partitions > partitions) {
             self.update_lanes(&row);
         }
         if self.merge.as_ref().is_some_and(|merge| merge.lane_merge.family_size(lane) > 0) {
             if !batches.is_empty() {
-                self.look_up_horizon(lane).await;
+                self.look_up_increase_time(lane).await;
             }
             self.drain_local_appends();
             self.drain_peer_updates();
@@ -244,21 +245,21 @@ impl Subscription {
         }
     }
 
-    /// Looks up when an origin first wrote to the last partition. A reader that starts long after that has nothing to
-    /// merge.
-    async fn look_up_horizon(&mut self, lane: Lane) {
+    /// Looks up when an origin first wrote to the stream's highest partition, which dates the last partition increase.
+    /// A reader that starts long after that time need not merge lanes.
+    async fn look_up_increase_time(&mut self, lane: Lane) {
         let Some(merge) = &mut self.merge else { return };
         let last_partition_lane =
             Lane { partition: Partition(merge.lane_merge.partition_count().saturating_sub(1)), ..lane };
         let is_outdated = |at: &Instant| {
-            !merge.lane_merge.has_horizon(lane.origin) && at.elapsed() >= HORIZON_LOOKUP_INTERVAL
+            !merge.lane_merge.has_merge_end(lane.origin) && at.elapsed() >= INCREASE_LOOKUP_INTERVAL
         };
         if !merge.lane_merge.is_added_partition(last_partition_lane)
-            || !merge.horizon_checked_at.get(&lane.origin).is_none_or(is_outdated)
+            || !merge.increase_looked_up_at.get(&lane.origin).is_none_or(is_outdated)
         {
             return;
         }
-        merge.horizon_checked_at.insert(lane.origin, Instant::now());
+        merge.increase_looked_up_at.insert(lane.origin, Instant::now());
         if let Some(hlc) = Box::pin(first_batch_hlc(&self.gateway, last_partition_lane)).await {
             merge.lane_merge.record_batch(last_partition_lane, hlc);
         }
@@ -269,7 +270,7 @@ impl Subscription {
 async fn first_batch_hlc(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
     let shard = gateway.reads().shard_of(lane)?;
     let extents = gateway.reads().extents(lane.stream, [shard], None).await.ok()?;
-    let start = extents.iter().find(|extent| extent.lane == lane)?.start;
+    let start = extents.iter().find(|extent| extent.lane == lane)?.start_offset;
     let (_, hlc) = gateway.find_frame(lane, start).await.ok()??;
     Some(hlc)
 }
@@ -294,8 +295,8 @@ impl UnreadBounds {
             let unmirrored_hlc = self.mirrors.get(&lane.origin).and_then(|mirror| {
                 // HLCs increase within a shard, so the shard's next HLC is a lower bound for this lane too.
                 let shard_hlc = appends.next_hlc(plan.shard(lane)?);
-                let open_event = u64::from(plan.blocked_since(lane).is_some());
-                let next = plan.cursor().next(lane.origin, lane.partition).plus(open_event);
+                let blocked_event_count = u64::from(plan.blocked_since(lane).is_some());
+                let next = plan.cursor().next(lane.origin, lane.partition).plus(blocked_event_count);
                 Some(mirror.ends.lower_bound(lane, next).max(shard_hlc))
             });
             open_transaction_hlc.into_iter().chain(unmirrored_hlc).min()

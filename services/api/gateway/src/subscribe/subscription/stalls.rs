@@ -10,7 +10,7 @@ use meridian_metadata::placement::SkippedTransaction;
 use meridian_overview::STALL_THRESHOLD;
 use meridian_types::Offset;
 
-const MAX_STALLED_PER_MARK: usize = 100;
+const MAX_REPORTED_STALLED_TRANSACTIONS: usize = 100;
 
 impl Subscription {
     /// The transactions that block this reader and whose origin is unreachable.
@@ -28,7 +28,7 @@ impl Subscription {
         });
         let rows =
             stalled.map(|(lane, offset, _)| describe_transaction(gateway, lane, offset, State::Stalled));
-        rows.take(MAX_STALLED_PER_MARK).collect()
+        rows.take(MAX_REPORTED_STALLED_TRANSACTIONS).collect()
     }
 
     /// Requeues lanes whose blocking transaction was skipped. A skip appends nothing, so nothing else wakes their

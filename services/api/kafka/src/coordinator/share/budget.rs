@@ -13,14 +13,14 @@ pub(crate) struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// Creates a budget that rejects reservations that would raise the shared `used` counter above `limit`.
+    /// Creates a budget that limits the shared `used_bytes` counter to `limit_bytes`.
     pub fn new(used_bytes: Arc<AtomicUsize>, limit_bytes: usize) -> Self {
         Self { used_bytes, limit_bytes }
     }
 
     /// Reserves `bytes`. Returns `None` if that would exceed the limit.
     pub fn reserve(&self, bytes: usize) -> Option<Reservation> {
-        let mut reservation = Reservation { budget: self.clone(), bytes: 0 };
+        let mut reservation = Reservation { budget: self.clone(), reserved_bytes: 0 };
         reservation.resize(bytes).then_some(reservation)
     }
 }
@@ -29,19 +29,19 @@ impl MemoryBudget {
 #[derive(Debug)]
 pub(crate) struct Reservation {
     budget: MemoryBudget,
-    bytes: usize,
+    reserved_bytes: usize,
 }
 
 impl Reservation {
     /// Changes the reserved size. Returns `false` and changes nothing if that would exceed the limit.
     pub fn resize(&mut self, bytes: usize) -> bool {
-        let resized = |total: usize| {
-            Some(total - self.bytes + bytes)
-                .filter(|total| bytes <= self.bytes || *total <= self.budget.limit_bytes)
+        let total_after_resize = |total: usize| {
+            Some(total - self.reserved_bytes + bytes)
+                .filter(|total| bytes <= self.reserved_bytes || *total <= self.budget.limit_bytes)
         };
-        let fits = self.budget.used_bytes.fetch_update(Relaxed, Relaxed, resized).is_ok();
+        let fits = self.budget.used_bytes.fetch_update(Relaxed, Relaxed, total_after_resize).is_ok();
         if fits {
-            self.bytes = bytes;
+            self.reserved_bytes = bytes;
         }
         fits
     }

@@ -17,7 +17,7 @@ use crate::coordinator::GroupName;
 /// A member is removed after this long without a heartbeat, as in Kafka.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 /// Minimum time between scans for expired members.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const EXPIRY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Memory charged per subscribed topic, in addition to its name.
 const TOPIC_OVERHEAD_BYTES: usize = 100;
 
@@ -34,7 +34,7 @@ pub(crate) struct MemberProfile {
 }
 
 impl MemberProfile {
-    fn bytes(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         let strings = [&self.client, &self.host].into_iter().chain(&self.rack).chain(&self.topic_names);
         MEMBER_OVERHEAD_BYTES + strings.map(|text| text.len() + TOPIC_OVERHEAD_BYTES).sum::<usize>()
     }
@@ -58,18 +58,19 @@ pub(crate) struct Members {
     budget: MemoryBudget,
     /// The members of each share group. Empty groups are removed.
     groups: HashMap<GroupName, GroupMembers>,
-    swept_at: Option<Instant>,
+    last_expiry_scan: Option<Instant>,
 }
 
 impl Members {
     pub fn new(budget: MemoryBudget) -> Self {
-        Self { budget, groups: HashMap::new(), swept_at: None }
+        Self { budget, groups: HashMap::new(), last_expiry_scan: None }
     }
 
     /// Removes expired members and returns the remaining groups.
     pub fn live_groups(&mut self, now: Instant) -> &HashMap<GroupName, GroupMembers> {
-        if self.swept_at.is_none_or(|swept_at| swept_at + SWEEP_INTERVAL <= now) {
-            self.swept_at = Some(now);
+        if self.last_expiry_scan.is_none_or(|last_expiry_scan| last_expiry_scan + EXPIRY_SCAN_INTERVAL <= now)
+        {
+            self.last_expiry_scan = Some(now);
             self.groups.retain(|_, members| {
                 members.retain(|_, member| now < member.last_heartbeat + SESSION_TIMEOUT);
                 !members.is_empty()
@@ -90,7 +91,7 @@ impl Members {
         now: Instant,
     ) -> Result<i32, ResponseError> {
         let member_count = self.live_groups(now).get(group).map_or(0, GroupMembers::len);
-        let bytes = profile.bytes() + id.len();
+        let bytes = profile.memory_bytes() + id.len();
         let Some(member) = self.groups.get_mut(group).and_then(|members| members.get_mut(id)) else {
             if known_epoch != 0 {
                 return Err(ResponseError::UnknownMemberId);

@@ -33,7 +33,7 @@ pub(crate) struct ShareSession<C: Caller> {
     pub member: ShareMemberId,
     pub state: Mutex<SessionState>,
     /// Number of stream polls so far, used to rotate between streams.
-    pub round_robin: AtomicUsize,
+    pub poll_count: AtomicUsize,
     /// Duration of the latest leases. Clients expect it even in a response without events.
     pub lease_ms: AtomicI32,
     /// The client that opened the session.
@@ -47,13 +47,7 @@ impl<C: Caller> ShareSession<C> {
         budget: &MemoryBudget,
     ) -> Result<Self, ResponseError> {
         let state = Mutex::new(SessionState::new(budget).ok_or(ResponseError::ShareSessionLimitReached)?);
-        Ok(Self {
-            member,
-            state,
-            round_robin: AtomicUsize::new(0),
-            lease_ms: DEFAULT_LEASE_MS.into(),
-            caller,
-        })
+        Ok(Self { member, state, poll_count: AtomicUsize::new(0), lease_ms: DEFAULT_LEASE_MS.into(), caller })
     }
 
     /// Sets the lease duration that responses report.
@@ -108,12 +102,12 @@ pub(crate) async fn settle<C: Caller>(
     group: &GroupName,
     outcomes: &[(Lease, Outcome)],
 ) -> Vec<Result<bool, Arc<ApiError>>> {
-    let mut by_stream: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+    let mut indexes_by_stream: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (index, (lease, _)) in outcomes.iter().enumerate() {
-        by_stream.entry(&lease.stream).or_default().push(index);
+        indexes_by_stream.entry(&lease.stream).or_default().push(index);
     }
     let mut settle_results = vec![Ok(false); outcomes.len()];
-    for (stream, indexes) in by_stream {
+    for (stream, indexes) in indexes_by_stream {
         for chunk in indexes.chunks(MAX_EVENTS_PER_CALL) {
             let settlements = chunk.iter().map(|index| {
                 let (lease, outcome) = &outcomes[*index];

@@ -57,9 +57,10 @@ impl AckBatch {
     fn ack_types(&self) -> Option<Vec<AckType>> {
         const ACK_TYPES_BY_CODE: [AckType; 5] =
             [AckType::Gap, AckType::Accept, AckType::Release, AckType::Reject, AckType::Renew];
-        let is_complete = self.ack_types.len() == 1 || self.ack_types.len() as u64 == self.offset_count();
-        let decode = |code: &i8| ACK_TYPES_BY_CODE.get(usize::try_from(*code).ok()?).copied();
-        self.ack_types.iter().map(decode).collect::<Option<_>>().filter(|_| is_complete)
+        let covers_all_offsets =
+            self.ack_types.len() == 1 || self.ack_types.len() as u64 == self.offset_count();
+        let decode_ack_type = |code: &i8| ACK_TYPES_BY_CODE.get(usize::try_from(*code).ok()?).copied();
+        self.ack_types.iter().map(decode_ack_type).collect::<Option<_>>().filter(|_| covers_all_offsets)
     }
 
     fn offset_count(&self) -> u64 {
@@ -94,11 +95,11 @@ impl SessionState {
 
     /// Increments the session epoch and returns `true` if `epoch` is the expected one.
     pub fn advance_epoch(&mut self, epoch: i32) -> bool {
-        let is_next = epoch == self.epoch;
-        if is_next {
+        let is_expected_epoch = epoch == self.epoch;
+        if is_expected_epoch {
             self.epoch = epoch.checked_add(1).unwrap_or(1);
         }
-        is_next
+        is_expected_epoch
     }
 
     /// Adds and removes partitions, and returns the new set. Leases on removed partitions can still be settled.
@@ -124,17 +125,17 @@ impl SessionState {
     /// Returns how many more events the session may lease. Expired leases are kept while there is capacity, because the
     /// backend accepts a late acknowledgement until the event is redelivered.
     pub fn lease_capacity(&mut self, requested_leases: usize, now: Instant) -> usize {
-        let fits = |state: &mut Self| {
+        let try_reserve_leases = |state: &mut Self| {
             state.leases.len() + requested_leases <= MAX_LEASES && state.reserve(requested_leases)
         };
-        if !fits(self) {
+        if !try_reserve_leases(self) {
             self.leases.retain(|_, lease| now < lease.expires_at);
         }
-        let limit = requested_leases.min(MAX_LEASES.saturating_sub(self.leases.len()));
-        let has_capacity = self.reserve(limit);
+        let max_new_leases = requested_leases.min(MAX_LEASES.saturating_sub(self.leases.len()));
+        let has_capacity = self.reserve(max_new_leases);
         // Release the reservation, so that a waiting fetch does not block other sessions.
         self.reserve(0);
-        if has_capacity { limit } else { 0 }
+        if has_capacity { max_new_leases } else { 0 }
     }
 
     /// Stores leases. Returns `false` if the memory budget is exhausted.
@@ -229,7 +230,7 @@ mod tests {
     #[test]
     fn ack_type_applies_per_offset_or_per_range() {
         let state = state_with_leases(1 << 20, &[3, 4, 6], Instant::now());
-        let resolve = |batches: &[(i64, i64, &[i8])]| {
+        let resolve_acks = |batches: &[(i64, i64, &[i8])]| {
             let batch = |&(first_offset, last_offset, ack_types): &(i64, i64, &[i8])| AckBatch {
                 first_offset,
                 last_offset,
@@ -241,15 +242,21 @@ mod tests {
                 resolved.leases.iter().map(|(position, _, ack_type)| format!("{} {ack_type:?}", position.1));
             Some((ack_types.collect::<Vec<_>>().join(", "), resolved.has_unknown_offsets))
         };
-        assert_eq!(resolve(&[(3, 6, &[1, 2, 0, 3])]), Some(("3 Accept, 4 Release, 6 Reject".into(), false)));
-        assert_eq!(resolve(&[(3, 4, &[1]), (6, 6, &[0])]), Some(("3 Accept, 4 Accept, 6 Gap".into(), false)));
-        assert_eq!(resolve(&[(4, i64::MAX, &[1])]), Some(("4 Accept, 6 Accept".into(), true)));
+        assert_eq!(
+            resolve_acks(&[(3, 6, &[1, 2, 0, 3])]),
+            Some(("3 Accept, 4 Release, 6 Reject".into(), false))
+        );
+        assert_eq!(
+            resolve_acks(&[(3, 4, &[1]), (6, 6, &[0])]),
+            Some(("3 Accept, 4 Accept, 6 Gap".into(), false))
+        );
+        assert_eq!(resolve_acks(&[(4, i64::MAX, &[1])]), Some(("4 Accept, 6 Accept".into(), true)));
         let invalid_acks: [(i64, i64, &[i8]); 5] =
             [(4, 3, &[1]), (-1, 3, &[1]), (3, 3, &[5]), (3, 3, &[]), (3, 6, &[1, 1])];
         for invalid_acks in invalid_acks {
-            assert_eq!(resolve(&[invalid_acks]), None, "{invalid_acks:?}");
+            assert_eq!(resolve_acks(&[invalid_acks]), None, "{invalid_acks:?}");
         }
-        assert_eq!(resolve(&[(3, 4, &[1]), (4, 4, &[2])]), None);
+        assert_eq!(resolve_acks(&[(3, 4, &[1]), (4, 4, &[2])]), None);
     }
 
     #[test]

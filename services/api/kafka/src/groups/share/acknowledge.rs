@@ -131,7 +131,7 @@ pub(super) async fn acknowledge<C: Caller>(
         } else if settle_result.is_ok() {
             state.on_settled(position, lease);
         }
-        let failure = match settle_result {
+        let ack_error = match settle_result {
             Ok(true) => continue,
             Ok(false) => lease_lost_error(position.0),
             // Clients retry the acknowledgement after REQUEST_TIMED_OUT, but give up after a leader error.
@@ -140,22 +140,22 @@ pub(super) async fn acknowledge<C: Caller>(
             }
             Err(error) => Err(ShareError::for_partition(&error)),
         };
-        results.insert(position.0, failure);
+        results.insert(position.0, ack_error);
     }
     results
 }
 
-fn ack_to_outcome(ack_type: AckType, duration: Duration) -> Outcome {
-    let release =
+fn ack_to_outcome(ack_type: AckType, lease_duration: Duration) -> Outcome {
+    let release_with_reason =
         |reason: &str| Outcome::GiveBack(v1::GiveBack { reason: reason.to_owned(), ..Default::default() });
     match ack_type {
         AckType::Accept => Outcome::Done(true),
-        AckType::Release => release("released by the Kafka client"),
+        AckType::Release => release_with_reason("released by the Kafka client"),
         AckType::Reject => Outcome::Reject("rejected by the Kafka client".to_owned()),
-        AckType::Renew => Outcome::ExtendMs(duration.as_millis() as u64),
+        AckType::Renew => Outcome::ExtendMs(lease_duration.as_millis() as u64),
         // A gap acknowledgement claims that the offset has no event. Every delivered offset has one, so release it for
         // redelivery.
-        AckType::Gap => release("the Kafka client did not find the event in the fetch response"),
+        AckType::Gap => release_with_reason("the Kafka client did not find the event in the fetch response"),
     }
 }
 
@@ -169,12 +169,12 @@ pub(crate) async fn share_acknowledge<C: Caller>(
     let (results, lease_ms) = ack_result.unwrap_or_default();
     let partitions = results.into_iter().map(|(partition, result)| {
         let (error, message) = error_fields(&result);
-        let data = PartitionData::default()
+        let partition_data = PartitionData::default()
             .with_partition_index(partition.partition)
             .with_error_code(error)
             .with_error_message(message)
             .with_current_leader(LeaderIdAndEpoch::default().with_leader_id(-1).with_leader_epoch(-1));
-        (partition, data)
+        (partition, partition_data)
     });
     let topics = group_by_topic(partitions).into_iter().map(|(id, partitions)| {
         ShareAcknowledgeTopicResponse::default().with_topic_id(id).with_partitions(partitions)

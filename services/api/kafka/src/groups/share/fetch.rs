@@ -27,17 +27,18 @@ use crate::groups::native_groups::stream_ref;
 use crate::groups::{group_by_topic, permissions};
 use crate::session::Session;
 use crate::topic::find;
-use crate::{Caller, Direction};
+use crate::{Caller, QuotaDirection};
 
 /// Maximum time that a fetch waits for events. Kept short, because a disconnected client's events stay leased until the
 /// wait ends.
 const MAX_FETCH_WAIT: Duration = Duration::from_secs(5);
-/// Wait per stream when a session reads several. Waiting on all of them at once would lease events that do not fit in
-/// the response, or that arrive after it.
+/// How long to wait on each stream when a session reads several. Waiting on all streams at once would lease events that
+/// do not fit in the response, or that arrive after it was sent.
 const STREAM_POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// Clients retry immediately after any response, so a fetch that cannot be served is delayed by this long.
 const EMPTY_RESPONSE_DELAY: Duration = Duration::from_millis(500);
-/// Shortest renewal that the backend accepts. It reports the remaining time of a lease, which may be slightly less.
+/// Shortest lease renewal that the backend accepts. The remaining lease time that the backend reports may be slightly
+/// shorter.
 const MIN_LEASE_DURATION: Duration = Duration::from_secs(1);
 /// Maximum length of the client id within a worker name.
 const MAX_CLIENT_ID_BYTES: usize = 200;
@@ -54,7 +55,7 @@ pub(crate) async fn share_fetch<C: Caller>(
     let result = handle_fetch(session, request).await;
     let (error, message) = error_fields(&result);
     let response = result.unwrap_or_default().with_error_code(error).with_error_message(message);
-    response.with_throttle_time_ms(Direction::Fetch.throttle_ms(session.caller()))
+    response.with_throttle_time_ms(QuotaDirection::Fetch.throttle_ms(session.caller()))
 }
 
 async fn handle_fetch<C: Caller>(
@@ -62,8 +63,8 @@ async fn handle_fetch<C: Caller>(
     request: ShareFetchRequest,
 ) -> Result<ShareFetchResponse, ShareError> {
     let (caller, epoch) = (session.caller(), request.share_session_epoch);
-    let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
-    let deadline = Instant::now() + wait.min(MAX_FETCH_WAIT);
+    let max_wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
+    let deadline = Instant::now() + max_wait.min(MAX_FETCH_WAIT);
     let member_id = share_member_id(caller, request.group_id.as_ref(), request.member_id.as_ref())?;
     let mut acks = collect_acks!(request.topics);
     let share_session = if epoch == INITIAL_EPOCH {
@@ -93,8 +94,9 @@ async fn handle_fetch<C: Caller>(
     let mut builder =
         ResponseBuilder { session, share_session: &share_session, deadline, partitions: BTreeMap::new() };
     for (partition, result) in acknowledge(caller, &share_session, &acks).await {
-        let data = builder.partition_mut(partition);
-        (data.acknowledge_error_code, data.acknowledge_error_message) = error_fields(&result);
+        let partition_data = builder.partition_mut(partition);
+        (partition_data.acknowledge_error_code, partition_data.acknowledge_error_message) =
+            error_fields(&result);
     }
     let to_usize = |number: i32| usize::try_from(number).unwrap_or(0);
     if epoch == FINAL_EPOCH {
@@ -129,9 +131,10 @@ impl<C: Caller> ResponseBuilder<'_, C> {
         })
     }
 
-    fn set_error(&mut self, partition: TopicPartition, failure: ShareError) {
-        let data = self.partition_mut(partition);
-        (data.error_code, data.error_message) = (failure.error.code(), failure.message);
+    fn set_error(&mut self, partition: TopicPartition, share_error: ShareError) {
+        let partition_data = self.partition_mut(partition);
+        (partition_data.error_code, partition_data.error_message) =
+            (share_error.error.code(), share_error.message);
     }
 
     /// Resolves partitions to lanes by stream, and sets an error on unknown ones.
@@ -174,16 +177,18 @@ impl<C: Caller> ResponseBuilder<'_, C> {
                 _ if unpolled_streams > 0 => Duration::ZERO,
                 _ => time_left.min(STREAM_POLL_TIMEOUT),
             };
-            let index = self.share_session.round_robin.fetch_add(1, Relaxed) % streams.len();
-            let (stream, lanes) = &streams[index];
+            let stream_index = self.share_session.poll_count.fetch_add(1, Relaxed) % streams.len();
+            let (stream, lanes) = &streams[stream_index];
             let wake_at = Instant::now() + wait;
             match self.lease_events(stream, lanes, max_events, wait).await {
                 Ok(leased) if leased.is_empty() => sleep_unless_elapsed(wake_at).await,
                 Ok(leased) => return self.add_events(stream, lanes, leased, max_bytes).await,
                 Err(error) => {
-                    let failure = ShareError::for_partition(&error);
-                    let (_, lanes) = streams.remove(index);
-                    lanes.into_values().for_each(|(partition, _)| self.set_error(partition, failure.clone()));
+                    let share_error = ShareError::for_partition(&error);
+                    let (_, lanes) = streams.remove(stream_index);
+                    lanes
+                        .into_values()
+                        .for_each(|(partition, _)| self.set_error(partition, share_error.clone()));
                 }
             }
             unpolled_streams = unpolled_streams.saturating_sub(1);
@@ -242,24 +247,25 @@ impl<C: Caller> ResponseBuilder<'_, C> {
         let mut records: BTreeMap<(TopicPartition, i32), Vec<LeasedRecord>> = BTreeMap::new();
         for leased in leased {
             // Copy the token, so that the lease does not keep the events' buffer alive.
-            let token = leased.lease.to_vec().into();
-            let duration = Duration::from_millis(leased.lease_ms);
+            let lease_token = leased.lease.to_vec().into();
+            let lease_duration = Duration::from_millis(leased.lease_ms);
             let lease = Lease {
                 stream: stream.clone(),
-                token,
-                expires_at: now + duration,
-                duration: duration.max(MIN_LEASE_DURATION),
+                token: lease_token,
+                expires_at: now + lease_duration,
+                duration: lease_duration.max(MIN_LEASE_DURATION),
             };
             // A node on the previous release ignores the lane filter.
-            let target = leased.lane.and_then(|lane| lanes.get(&Lane::try_from(&lane).ok()?));
-            let entry = target.zip(leased.event.map(|event| LeasedRecord::new(event, leased.tries)));
+            let partition_and_epoch = leased.lane.and_then(|lane| lanes.get(&Lane::try_from(&lane).ok()?));
+            let partition_record =
+                partition_and_epoch.zip(leased.event.map(|event| LeasedRecord::new(event, leased.tries)));
             // Count events that do not fit as well, so that smaller ones cannot overtake them.
-            bytes += entry.as_ref().map_or(0, |(_, record)| record.max_encoded_bytes());
+            bytes += partition_record.as_ref().map_or(0, |(_, record)| record.max_encoded_bytes());
             // As in Kafka, the first event may exceed the limit, or it could never be delivered.
-            match entry.filter(|_| leases.is_empty() || bytes <= max_bytes) {
-                Some((target, record)) => {
-                    leases.push(((target.0, record.offset), lease));
-                    records.entry(*target).or_default().push(record);
+            match partition_record.filter(|_| leases.is_empty() || bytes <= max_bytes) {
+                Some((partition_and_epoch, record)) => {
+                    leases.push(((partition_and_epoch.0, record.offset), lease));
+                    records.entry(*partition_and_epoch).or_default().push(record);
                 }
                 None => leases_to_release.push(lease),
             }
@@ -288,8 +294,8 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             self.session.attach_guard(Box::new(reservation));
             self.share_session.set_lease_duration(Duration::from_millis(lease_ms));
             for (partition, (bytes, acquired_ranges)) in encoded_partitions {
-                let data = self.partition_mut(partition);
-                (data.records, data.acquired_records) = (Some(bytes), acquired_ranges);
+                let partition_data = self.partition_mut(partition);
+                (partition_data.records, partition_data.acquired_records) = (Some(bytes), acquired_ranges);
             }
         } else {
             drop(encoded_partitions);
@@ -307,8 +313,8 @@ impl<C: Caller> ResponseBuilder<'_, C> {
     }
 }
 
-/// Sleeps out the wait if the backend responded early. An elapsed timer is skipped, because it would still wait for the
-/// next tick.
+/// Sleeps until `wake_at`. Returns immediately if that time has passed, because even an elapsed tokio timer waits for
+/// the next tick.
 async fn sleep_unless_elapsed(wake_at: Instant) {
     if Instant::now() < wake_at {
         sleep_until(wake_at).await;

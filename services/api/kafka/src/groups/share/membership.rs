@@ -105,16 +105,17 @@ async fn handle_heartbeat<C: Caller>(
         let Some(topic) = topic.filter(|topic| context.streams.contains_key(&topic.stream().id)) else {
             continue;
         };
-        let is_new = assigned_topics.insert(topic.id(), topic.stream().partitions.cast_signed()).is_none();
-        if is_new && !previous_profile.assignment.contains_key(&topic.id()) {
+        let is_new_topic =
+            assigned_topics.insert(topic.id(), topic.stream().partition_count.cast_signed()).is_none();
+        if is_new_topic && !previous_profile.assignment.contains_key(&topic.id()) {
             prepare_queue(caller, &topic.stream().name, &name).await?;
         }
     }
-    let rack = request.rack_id.as_deref().map(owned_str).or(previous_profile.rack);
+    let rack_id = request.rack_id.as_deref().map(owned_str).or(previous_profile.rack);
     let profile = MemberProfile {
         client: owned_str(session.client_id()),
         host: context.host,
-        rack,
+        rack: rack_id,
         topic_names: subscription,
         assignment: assigned_topics.clone(),
     };
@@ -141,8 +142,10 @@ async fn prepare_queue<C: Caller>(
     if group.queue.is_some() {
         return Ok(());
     }
-    let message =
-        format!("the name {} is already used by a consumer group on stream {stream}: give the share group another name", name.name);
+    let message = format!(
+        "the name {} is already used by a consumer group on stream {stream}: give the share group another name",
+        name.name
+    );
     // Kafka returns GROUP_ID_NOT_FOUND here, but that makes franz-go rejoin in an endless loop.
     Err(ShareError::new(ResponseError::InconsistentGroupProtocol, message))
 }

@@ -58,7 +58,7 @@ fn topic_id(topic: &Result<Topic, ShareError>) -> Uuid {
 }
 
 fn partitions_of(topic: &Topic) -> std::ops::Range<i32> {
-    0..topic.stream().partitions.cast_signed()
+    0..topic.stream().partition_count.cast_signed()
 }
 
 /// Handles DescribeShareGroupOffsets.
@@ -82,10 +82,10 @@ pub(crate) async fn describe_share_group_offsets<C: Caller>(
 
 async fn describe_offsets<C: Caller>(
     caller: &C,
-    requested: DescribeShareGroupOffsetsRequestGroup,
+    requested_group: DescribeShareGroupOffsetsRequestGroup,
 ) -> Result<Vec<DescribeShareGroupOffsetsResponseTopic>, ShareError> {
-    let name = GroupName::resolve(caller, &requested.group_id)?;
-    let requested_topics: Vec<(TopicName, Vec<i32>)> = match requested.topics {
+    let name = GroupName::resolve(caller, &requested_group.group_id)?;
+    let requested_topics: Vec<(TopicName, Vec<i32>)> = match requested_group.topics {
         Some(topics) => topics.into_iter().map(|topic| (topic.topic_name, topic.partitions)).collect(),
         // Include other regions' topics even if no member reads them, because their events wait in the queue.
         None => {
@@ -185,18 +185,18 @@ async fn alter_offsets<C: Caller>(
         let (topic, mut lanes, mut partitions) =
             (find_topic(caller, &requested_topic.topic_name).await, Vec::new(), Vec::new());
         for partition in requested_topic.partitions {
-            let target = topic.clone().and_then(|topic| {
+            let lane_and_offset = topic.clone().and_then(|topic| {
                 let lane =
                     topic.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
                 let start_offset =
                     u64::try_from(partition.start_offset).map_err(|_| ResponseError::InvalidRequest)?;
                 Ok((lane, Offset(start_offset)))
             });
-            let (error, message) = error_fields(&target);
+            let (error, message) = error_fields(&lane_and_offset);
             let response = AlterShareGroupOffsetsResponsePartition::default()
                 .with_partition_index(partition.partition_index);
             partitions.push(response.with_error_code(error).with_error_message(message));
-            lanes.extend(target);
+            lanes.extend(lane_and_offset);
         }
         if let Some(topic) = topic.as_ref().ok().filter(|_| !lanes.is_empty()) {
             set_start_offsets(caller, &name, topic.stream(), lanes.into_iter()).await?;
@@ -235,12 +235,12 @@ async fn delete_offsets<C: Caller>(
     let mut streams: BTreeMap<_, (Arc<StreamView>, BTreeMap<Uuid, Topic>)> = BTreeMap::new();
     let mut topics = Vec::with_capacity(request.topics.len());
     for requested_topic in request.topics {
-        let not_consumed = || {
+        let not_consumed_error = || {
             ShareError::new(ResponseError::UnknownTopicOrPartition, "the group does not consume this topic")
         };
         let topic = find_topic(caller, &requested_topic.topic_name)
             .await
-            .and_then(|topic| Some(topic).filter(is_consumed).ok_or_else(not_consumed));
+            .and_then(|topic| Some(topic).filter(is_consumed).ok_or_else(not_consumed_error));
         let (error, message) = error_fields(&topic);
         let response =
             DeleteShareGroupOffsetsResponseTopic::default().with_topic_name(requested_topic.topic_name);
@@ -248,8 +248,9 @@ async fn delete_offsets<C: Caller>(
             response.with_topic_id(topic_id(&topic)).with_error_code(error).with_error_message(message),
         );
         if let Ok(topic) = topic {
-            let entry = streams.entry(topic.stream().id).or_insert((topic.stream().clone(), BTreeMap::new()));
-            entry.1.insert(topic.id(), topic);
+            let stream_entry =
+                streams.entry(topic.stream().id).or_insert((topic.stream().clone(), BTreeMap::new()));
+            stream_entry.1.insert(topic.id(), topic);
         }
     }
     for (stream, stream_topics) in streams.into_values() {
@@ -257,7 +258,7 @@ async fn delete_offsets<C: Caller>(
             delete_group(caller, stream.name.as_str(), &name.name).await?;
             continue;
         }
-        // Keep the queue for the other regions' topics, and reset the named ones to the start.
+        // Keep the queue, because other regions' topics still use it, and only reset the requested topics to offset 0.
         let mut lanes = Vec::new();
         for topic in stream_topics.values() {
             lanes.extend(

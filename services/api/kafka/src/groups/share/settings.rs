@@ -24,13 +24,14 @@ pub(crate) async fn list_queue_settings<C: Caller>(
 ) -> Result<Vec<(String, v1::QueueSettings)>, ApiError> {
     let name =
         StreamName::new(name).map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
-    let mut entries = Vec::new();
+    let mut settings_by_stream = Vec::new();
     for queue_summary in list_queues(caller, name.as_str()).await? {
         let settings =
             get_queue(caller, stream_name(&queue_summary), &name).await?.and_then(|queue| queue.queue);
-        entries.extend(settings.map(|settings| (stream_name(&queue_summary).to_owned(), settings)));
+        settings_by_stream
+            .extend(settings.map(|settings| (stream_name(&queue_summary).to_owned(), settings)));
     }
-    Ok(entries)
+    Ok(settings_by_stream)
 }
 
 /// Sets the settings of the queue `name` on each of the given streams.

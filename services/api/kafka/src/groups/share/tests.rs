@@ -67,10 +67,10 @@ impl Fixture {
         let queue = shared_queue.clone();
         backend.on(move |request: v1::ReceiveRequest| {
             let mut queue = queue.lock();
-            let matching = queue
+            let matching_events = queue
                 .ready_events
                 .extract_if(.., |event| request.lanes.contains(event.lane.as_ref().unwrap()));
-            let events = matching.take(request.max_events as usize).collect();
+            let events = matching_events.take(request.max_events as usize).collect();
             Ok(v1::ReceiveResponse { events, ..Default::default() })
         });
         let queue = shared_queue.clone();
@@ -80,7 +80,7 @@ impl Fixture {
                 return Err(ApiError::new(reason, "not now"));
             }
             let leases = request.settlements.into_iter().map(|settlement| {
-                let label = match settlement.outcome.unwrap() {
+                let outcome_label = match settlement.outcome.unwrap() {
                     Outcome::Done(_) => "done",
                     Outcome::GiveBack(release) if release.untried => "untried",
                     Outcome::GiveBack(_) => "again",
@@ -88,7 +88,9 @@ impl Fixture {
                     Outcome::ExtendMs(9_000) => "longer",
                     Outcome::ExtendMs(other) => panic!("renewed for {other} ms"),
                 };
-                queue.settlements.push(format!("{} {label}", String::from_utf8_lossy(&settlement.lease)));
+                queue
+                    .settlements
+                    .push(format!("{} {outcome_label}", String::from_utf8_lossy(&settlement.lease)));
                 let is_lost = settlement.lease == "late";
                 v1::SettledLease { error: is_lost.then(|| ApiError::new(Reason::LeaseLost, "").into()) }
             });
@@ -216,13 +218,16 @@ async fn failed_ack_can_be_retried_and_lost_lease_is_reported() {
     fixture.enqueue("orders", &[(0, 1, "a"), (1, 1, "late")]);
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     fixture.queue.lock().next_error = Some(Reason::NotLeader);
-    let mut codes = Vec::new();
+    let mut error_codes = Vec::new();
     for (epoch, offset) in [(1, 0), (2, 0), (3, 1)] {
-        codes.push(ack_error_code(
+        error_codes.push(ack_error_code(
             &fetch(&session, fixture.fetch_request(epoch, &["orders"], &[(offset, 1)])).await,
         ));
     }
-    assert_eq!(codes, [ResponseError::RequestTimedOut.code(), 0, ResponseError::InvalidRecordState.code()]);
+    assert_eq!(
+        error_codes,
+        [ResponseError::RequestTimedOut.code(), 0, ResponseError::InvalidRecordState.code()]
+    );
 }
 
 #[tokio::test]
@@ -241,13 +246,13 @@ async fn renewed_lease_stays_with_member() {
     let session = fixture.connect();
     fixture.enqueue("orders", &[(0, 1, "a"), (1, 1, "late")]);
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
-    let mut codes = Vec::new();
+    let mut error_codes = Vec::new();
     for (epoch, acks) in (1..).zip([(0, 4), (0, 4), (0, 1), (1, 4), (1, 1)]) {
-        codes
+        error_codes
             .push(ack_error_code(&fetch(&session, fixture.fetch_request(epoch, &["orders"], &[acks])).await));
     }
     let lease_lost_code = ResponseError::InvalidRecordState.code();
-    assert_eq!(codes, [0, 0, 0, lease_lost_code, lease_lost_code]);
+    assert_eq!(error_codes, [0, 0, 0, lease_lost_code, lease_lost_code]);
     assert_eq!(fixture.take_settled(), ["a longer", "a longer", "a done", "late longer"]);
     let ack_request =
         ShareAcknowledgeRequest::default().with_group_id(Some(group_id())).with_member_id(Some("one".into()));
@@ -260,9 +265,10 @@ async fn releases_leases_when_session_or_connection_closes() {
     let (session, other_session) = (fixture.connect(), fixture.connect());
     fixture.enqueue("orders", &[(0, 1, "a")]);
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
-    let close =
+    let close_request =
         ShareAcknowledgeRequest::default().with_group_id(Some(group_id())).with_member_id(Some("one".into()));
-    let (close_response, _) = share_acknowledge(&other_session, close.with_share_session_epoch(-1)).await;
+    let (close_response, _) =
+        share_acknowledge(&other_session, close_request.with_share_session_epoch(-1)).await;
     assert_eq!((close_response.error_code, fixture.take_settled()), (0, vec!["a again".to_owned()]));
     fixture.enqueue("orders", &[(1, 1, "b")]);
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
@@ -317,9 +323,12 @@ async fn releases_events_that_do_not_fit_without_counting_attempt() {
 async fn only_first_event_may_exceed_max_bytes() {
     let fixture = Fixture::new();
     let session = fixture.connect();
-    let large: &'static str = "x".repeat(1000).leak();
+    let large_value: &'static str = "x".repeat(1000).leak();
     for (epoch, max_bytes, events) in [(0, 1500, 1), (1, 2100, 1), (2, 2500, 2)] {
-        fixture.enqueue("orders", &[(0, 1, large), (2, 1, large), (4, 1, large), (5, 1, "small")]);
+        fixture.enqueue(
+            "orders",
+            &[(0, 1, large_value), (2, 1, large_value), (4, 1, large_value), (5, 1, "small")],
+        );
         let response =
             fetch(&session, fixture.fetch_request(epoch, &["orders"], &[]).with_max_bytes(max_bytes)).await;
         assert_eq!(
@@ -365,16 +374,21 @@ async fn heartbeat(
 async fn invalid_topic_name_yields_empty_assignment() {
     let fixture = Fixture::new();
     let session = fixture.connect();
-    let join = ShareGroupHeartbeatRequest::default()
+    let join_request = ShareGroupHeartbeatRequest::default()
         .with_member_id("one".into())
         .with_subscribed_topic_names(Some(vec![TopicName("^orders$".into())]));
-    let join_response = share_group_heartbeat(&session, 1, join.clone().with_group_id(group_id())).await;
+    let join_response =
+        share_group_heartbeat(&session, 1, join_request.clone().with_group_id(group_id())).await;
     assert_eq!(
-        (join_response.error_code, join_response.assignment.map(|assigned| assigned.topic_partitions.len())),
+        (
+            join_response.error_code,
+            join_response.assignment.map(|assigned_topics| assigned_topics.topic_partitions.len())
+        ),
         (0, Some(0))
     );
-    let rejected = share_group_heartbeat(&session, 1, join.with_group_id(GroupId("other".into()))).await;
-    assert_eq!(rejected.error_code, ResponseError::GroupAuthorizationFailed.code());
+    let rejected_response =
+        share_group_heartbeat(&session, 1, join_request.with_group_id(GroupId("other".into()))).await;
+    assert_eq!(rejected_response.error_code, ResponseError::GroupAuthorizationFailed.code());
 }
 
 #[tokio::test]
@@ -389,23 +403,23 @@ async fn member_gets_all_partitions_and_blocks_group_deletion() {
         heartbeat(&session, "other", 0).await.error_code,
         ResponseError::GroupAuthorizationFailed.code()
     );
-    let assigned = heartbeat(&session, "mails", 0).await.assignment.unwrap().topic_partitions;
+    let assigned_topics = heartbeat(&session, "mails", 0).await.assignment.unwrap().topic_partitions;
     assert_eq!(
-        (assigned.len(), assigned[0].topic_id, &assigned[0].partitions[..]),
+        (assigned_topics.len(), assigned_topics[0].topic_id, &assigned_topics[0].partitions[..]),
         (1, fixture.topic("orders").id(), &[0, 1][..])
     );
     assert_eq!(heartbeat(&session, "mails", 1).await.assignment, None);
-    let summary = async || {
-        let listed = list_groups(&session, 5, ListGroupsRequest::default()).await.groups.remove(0);
+    let group_summary = async || {
+        let listed_group = list_groups(&session, 5, ListGroupsRequest::default()).await.groups.remove(0);
         let request = ShareGroupDescribeRequest::default().with_group_ids(vec![group_id()]);
         let members = share_group_describe(&session, 1, request).await.groups[0].members.len();
         let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id()]);
         let delete_code = delete_groups(&session, 2, request).await.results[0].error_code;
-        format!("{} {} {members} {delete_code}", listed.group_type, listed.group_state)
+        format!("{} {} {members} {delete_code}", listed_group.group_type, listed_group.group_state)
     };
-    assert_eq!(summary().await, "share Stable 1 68");
+    assert_eq!(group_summary().await, "share Stable 1 68");
     heartbeat(&session, "mails", -1).await;
-    assert_eq!(summary().await, "share Empty 0 0");
+    assert_eq!(group_summary().await, "share Empty 0 0");
     assert_eq!(heartbeat(&session, "mails", 1).await.error_code, ResponseError::UnknownMemberId.code());
 }
 
@@ -453,9 +467,9 @@ async fn new_queue_uses_preset_settings() {
 async fn altering_one_partition_leaves_others_unchanged() {
     let fixture = Fixture::new();
     let session = fixture.connect();
-    let remote = fixture.topic("eu.orders").lane(0).unwrap();
-    let mut cursor = Cursor::start(remote.stream);
-    cursor.set(remote.origin, remote.partition, Offset(4));
+    let remote_lane = fixture.topic("eu.orders").lane(0).unwrap();
+    let mut cursor = Cursor::start(remote_lane.stream);
+    cursor.set(remote_lane.origin, remote_lane.partition, Offset(4));
     fixture.queue.lock().cursor = cursor.to_bytes().into();
     let partitions = [1, 2].map(|partition| {
         AlterShareGroupOffsetsRequestPartition::default().with_partition_index(partition).with_start_offset(9)
@@ -473,8 +487,8 @@ async fn altering_one_partition_leaves_others_unchanged() {
     let describe_request = DescribeShareGroupOffsetsRequest::default().with_groups(vec![all_topics_request]);
     let topics = describe_share_group_offsets(&session, 0, describe_request).await.groups.remove(0).topics;
     let summaries = topics.iter().map(|topic| {
-        let starts: Vec<i64> = topic.partitions.iter().map(|entry| entry.start_offset).collect();
-        format!("{} {starts:?}", topic.topic_name.as_str())
+        let start_offsets: Vec<i64> = topic.partitions.iter().map(|entry| entry.start_offset).collect();
+        format!("{} {start_offsets:?}", topic.topic_name.as_str())
     });
     assert_eq!(summaries.collect::<Vec<_>>(), ["eu.orders [4, 0]", "orders [0, 9]"]);
     heartbeat(&session, "mails", 0).await;

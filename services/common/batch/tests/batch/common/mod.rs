@@ -12,7 +12,7 @@ pub fn codecs() -> impl Strategy<Value = Codec> {
     proptest::sample::select(&Codec::ALL[..])
 }
 
-fn some_bytes() -> impl Strategy<Value = Bytes> {
+fn compressible_bytes() -> impl Strategy<Value = Bytes> {
     // Repeat bytes so that every codec can compress them. The sizes straddle the one-byte varint limit and the codecs'
     // block sizes.
     (vec(any::<u8>(), 0..40), prop_oneof![8 => 0..8usize, 1 => 1000..3000usize])
@@ -20,7 +20,7 @@ fn some_bytes() -> impl Strategy<Value = Bytes> {
 }
 
 fn header() -> impl Strategy<Value = Header> {
-    ("[a-zé-]{0,12}", option::of(some_bytes())).prop_map(|(key, value)| Header { key, value })
+    ("[a-zé-]{0,12}", option::of(compressible_bytes())).prop_map(|(key, value)| Header { key, value })
 }
 
 fn timestamp() -> impl Strategy<Value = Timestamp> {
@@ -30,7 +30,12 @@ fn timestamp() -> impl Strategy<Value = Timestamp> {
 }
 
 pub fn events() -> impl Strategy<Value = Vec<Event>> {
-    let event = (option::of(some_bytes()), option::of(some_bytes()), vec(header(), 0..4), timestamp())
+    let event = (
+        option::of(compressible_bytes()),
+        option::of(compressible_bytes()),
+        vec(header(), 0..4),
+        timestamp(),
+    )
         .prop_map(|(key, value, headers, timestamp)| Event { key, value, headers, timestamp });
     vec(event, 1..20)
 }
@@ -43,7 +48,7 @@ pub fn producers() -> impl Strategy<Value = Option<Producer>> {
     }))
 }
 
-pub fn build(codec: Codec, producer: Option<Producer>, events: &[Event]) -> Bytes {
+pub fn build_batch(codec: Codec, producer: Option<Producer>, events: &[Event]) -> Bytes {
     let mut builder = BatchBuilder::new(codec);
     if let Some(producer) = producer {
         builder = builder.with_producer(producer);
@@ -68,15 +73,15 @@ pub fn sample_events() -> Vec<Event> {
 
 /// Builds a batch of [`sample_events`] and asserts that `codec` was actually used.
 pub fn sample_batch(codec: Codec) -> Bytes {
-    let batch = build(codec, None, &sample_events());
+    let batch = build_batch(codec, None, &sample_events());
     assert_eq!(batch[ATTRIBUTES + 1], codec.id());
     batch
 }
 
 /// Corrects the length, magic and CRC, so that a malformed batch passes those checks.
-pub fn seal(batch: &mut [u8]) {
-    let length = (batch.len() - 12) as i32;
-    batch[BATCH_LENGTH..BATCH_LENGTH + 4].copy_from_slice(&length.to_be_bytes());
+pub fn repair_header(batch: &mut [u8]) {
+    let batch_length = (batch.len() - 12) as i32;
+    batch[BATCH_LENGTH..BATCH_LENGTH + 4].copy_from_slice(&batch_length.to_be_bytes());
     batch[MAGIC] = 2;
     let crc = crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
@@ -107,7 +112,7 @@ pub fn raw_batch(attributes: i16, count: i32, records: &[u8]) -> Vec<u8> {
     batch.put_i32(-1);
     batch.put_i32(count);
     batch.put_slice(records);
-    seal(&mut batch);
+    repair_header(&mut batch);
     batch
 }
 

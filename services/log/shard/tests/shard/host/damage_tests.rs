@@ -5,7 +5,7 @@ use crate::node::{
     LOCAL_ORIGIN, MIRROR_SHARD, NodeProcess, STREAM, SimNode, build_publish, local_shard, origin_frames,
     partition_in_shard, runtime,
 };
-use meridian_shard::{Ack, PublishError, Rejection};
+use meridian_shard::{Ack, PublishError, PublishRejection};
 use meridian_storage::volume::file_name;
 use meridian_storage::{BLOCK_BYTES, FRAME_HEADER_BYTES, FrameLocation};
 use meridian_types::{Lane, Offset, Seq, ShardId};
@@ -83,8 +83,8 @@ impl DamageFixture {
 }
 
 async fn wait_for_location(process: &NodeProcess, shard: ShardId, seq: Seq) -> FrameLocation {
-    let mut watch = process.host.get(shard).expect("a shard").watch_progress();
-    watch.wait_for(|progress| progress.applied >= seq).await.expect("a task");
+    let mut progress_rx = process.host.get(shard).expect("a shard").watch_progress();
+    progress_rx.wait_for(|progress| progress.applied >= seq).await.expect("a task");
     process.index.location(shard, seq).expect("an index").expect("a place")
 }
 
@@ -96,16 +96,16 @@ fn lane(shard_no: usize) -> Lane {
 fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
     for seed in seeds(40) {
         let mut rng = Rng::seed_from_u64(seed);
-        let index_flushed = rng.random_bool(0.5);
-        let fixture = DamageFixture::new(seed, index_flushed);
+        let is_index_flushed = rng.random_bool(0.5);
+        let fixture = DamageFixture::new(seed, is_index_flushed);
         let damaged_shard = rng.random_range(0..2);
         let healthy_shard = 1 - damaged_shard;
-        let index = rng.random_range(0..DamageFixture::BATCHES_PER_SHARD - 1);
-        let location = fixture.locations[damaged_shard][index];
-        let byte = rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(location.len));
+        let damaged_batch_index = rng.random_range(0..DamageFixture::BATCHES_PER_SHARD - 1);
+        let location = fixture.locations[damaged_shard][damaged_batch_index];
+        let corrupted_byte_offset = rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(location.len));
         assert!(fixture.node.disk.flip_bits(
             &file_name(location.file_number),
-            location.byte_offset + byte,
+            location.byte_offset + corrupted_byte_offset,
             1 << rng.random_range(0..8)
         ));
 
@@ -114,28 +114,28 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
             let progress = shard.progress();
             assert_eq!(
                 (progress.is_damaged, progress.is_ready),
-                (!index_flushed, index_flushed),
+                (!is_index_flushed, is_index_flushed),
                 "seed {seed}"
             );
-            assert_eq!(shard.quarantine_counts(), (u64::from(index_flushed), 0), "seed {seed}");
+            assert_eq!(shard.quarantine_counts(), (u64::from(is_index_flushed), 0), "seed {seed}");
             let response = fixture.publish(process, damaged_shard).await;
-            if index_flushed {
+            if is_index_flushed {
                 // The damaged frame was already applied, so the log end is known and appends continue.
-                let before_damage = fixture.acks[damaged_shard].last().expect("some").base_offset;
+                let last_acked_offset = fixture.acks[damaged_shard].last().expect("some").base_offset;
                 assert_eq!(
                     response.expect("an acknowledgement").base_offset,
-                    before_damage.plus(2),
+                    last_acked_offset.plus(2),
                     "seed {seed}"
                 );
             } else {
-                assert_eq!(response, Err(PublishError::Rejected(Rejection::Damaged)), "seed {seed}");
+                assert_eq!(response, Err(PublishError::Rejected(PublishRejection::Damaged)), "seed {seed}");
             }
             let ack =
                 fixture.publish(process, healthy_shard).await.unwrap_or_else(|e| panic!("seed {seed}: {e}"));
-            let before_damage = fixture.acks[healthy_shard].last().expect("some");
+            let last_acked_offset = fixture.acks[healthy_shard].last().expect("some");
             assert_eq!(
                 ack.base_offset,
-                before_damage.base_offset.plus(2),
+                last_acked_offset.base_offset.plus(2),
                 "seed {seed}: the other shard continues"
             );
 
@@ -145,23 +145,31 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
             let events = 2 * DamageFixture::BATCHES_PER_SHARD as u64 + 2;
             assert_eq!((digest.events, digest.damaged), (events, None), "seed {seed}");
 
-            let damaged_offset = fixture.acks[damaged_shard][index].base_offset;
+            let damaged_offset = fixture.acks[damaged_shard][damaged_batch_index].base_offset;
             let chain_hash = reader
-                .chain_hash_at(local_shard(damaged_shard as u16), fixture.acks[damaged_shard][index].seq)
+                .chain_hash_at(
+                    local_shard(damaged_shard as u16),
+                    fixture.acks[damaged_shard][damaged_batch_index].seq,
+                )
                 .expect("the frame header should be intact");
-            assert_eq!(chain_hash.is_some(), index_flushed, "seed {seed}: what follows it can be mirrored");
+            assert_eq!(
+                chain_hash.is_some(),
+                is_index_flushed,
+                "seed {seed}: what follows it can be mirrored"
+            );
             let digest = digest_of_lane(&reader, lane(damaged_shard)).expect("an index");
             let read_result = reader.lane_frames(lane(damaged_shard), damaged_offset, 1 << 20);
-            if index_flushed {
+            if is_index_flushed {
                 assert_eq!(digest.damaged.map(|(offset, _)| offset), Some(damaged_offset), "seed {seed}");
                 assert_eq!(digest.events, damaged_offset.0, "seed {seed}: the digest covers what is before");
                 assert!(read_result.is_err(), "seed {seed}: what is damaged is never served");
                 if damaged_offset > Offset::ZERO {
-                    let before_damage = reader
+                    let last_acked_offset = reader
                         .lane_frames(lane(damaged_shard), Offset::ZERO, 1 << 20)
                         .expect("the first")
                         .frames;
-                    let events: u64 = before_damage.iter().map(|frame| u64::from(frame.header.events)).sum();
+                    let events: u64 =
+                        last_acked_offset.iter().map(|frame| u64::from(frame.header.events)).sum();
                     assert_eq!(events, damaged_offset.0, "seed {seed}: what is before it is");
                 }
                 let later_frames = reader
@@ -174,7 +182,8 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
                     "seed {seed}: and what is after it"
                 );
             } else {
-                // The index was empty, so only intact frames up to the volume's applied mark may be applied.
+                // The index was empty after the restart. Recovery may reapply only intact frames, and only as far as
+                // the volume records them as applied.
                 assert!(
                     digest.events <= damaged_offset.0 && digest.damaged.is_none(),
                     "seed {seed}: {}",
@@ -188,19 +197,19 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
 
 #[test]
 fn shard_rejects_publish_after_losing_last_write() {
-    for (seed, index_flushed) in [(1, false), (2, true), (3, false), (4, true)] {
-        let fixture = DamageFixture::new(seed, index_flushed);
+    for (seed, is_index_flushed) in [(1, false), (2, true), (3, false), (4, true)] {
+        let fixture = DamageFixture::new(seed, is_index_flushed);
         // Zero the disk block with shard 0's last acknowledged frame. A later write of shard 1 stays intact.
         let location = *fixture.locations[0].last().expect("some");
-        let round_start_byte = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
-        fixture.node.disk.zero(&file_name(location.file_number), round_start_byte, BLOCK_BYTES as u64);
+        let block_start_offset = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
+        fixture.node.disk.zero(&file_name(location.file_number), block_start_offset, BLOCK_BYTES as u64);
 
         fixture.reopen(async |fixture, process| {
             assert!(process.recovery.has_hidden_entries, "seed {seed}: {:?}", process.recovery.damage);
             let result = fixture.publish(process, 0).await;
             assert_eq!(
                 result,
-                Err(PublishError::Rejected(Rejection::Damaged)),
+                Err(PublishError::Rejected(PublishRejection::Damaged)),
                 "seed {seed}: its end is not known"
             );
             fixture.publish(process, 1).await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -212,9 +221,9 @@ fn shard_rejects_publish_after_losing_last_write() {
 fn recheck_releases_only_intact_frames_from_quarantine() {
     for seed in 1..5 {
         let fixture = DamageFixture::new(seed, true);
-        let index = seed as usize * 2;
-        let (damaged_seq, shard) = (fixture.acks[0][index].seq, local_shard(0));
-        let location = fixture.locations[0][index];
+        let damaged_batch_index = seed as usize * 2;
+        let (damaged_seq, shard) = (fixture.acks[0][damaged_batch_index].seq, local_shard(0));
+        let location = fixture.locations[0][damaged_batch_index];
         assert!(fixture.node.disk.flip_bits(
             &file_name(location.file_number),
             location.byte_offset + FRAME_HEADER_BYTES as u64,
@@ -223,13 +232,13 @@ fn recheck_releases_only_intact_frames_from_quarantine() {
         fixture.reopen(async |fixture, process| {
             let reader = process.host.reader();
             let last_seq = fixture.acks[0].last().expect("some").seq;
-            // Quarantine the whole log, as recovery does when a damaged region could have contained a truncation
-            // record.
+            // Quarantine the whole log, as recovery does when a damaged part of the volume could have contained a
+            // truncation record.
             reader.quarantine().add(shard, Seq(1)..=last_seq);
             for seq in (1..=last_seq.0).map(Seq) {
                 let range =
                     reader.damaged_range(shard, seq).expect("an index").expect("the frame should be applied");
-                assert_eq!(reader.recheck(&range), seq != damaged_seq, "seed {seed}: frame {seq}");
+                assert_eq!(reader.recheck_range(&range), seq != damaged_seq, "seed {seed}: frame {seq}");
             }
             assert_eq!(reader.quarantine().first_damaged_per_shard(), [(shard, damaged_seq)], "seed {seed}");
             assert_eq!(
@@ -313,7 +322,7 @@ fn rejects_publishes_when_damage_hides_whole_shard() {
         );
         for shard_no in 0..2 {
             let result = fixture.publish(process, shard_no).await;
-            assert_eq!(result, Err(PublishError::Rejected(Rejection::Damaged)), "shard {shard_no}");
+            assert_eq!(result, Err(PublishError::Rejected(PublishRejection::Damaged)), "shard {shard_no}");
         }
     });
 }
@@ -332,7 +341,7 @@ fn mirror_refetches_lost_log_end() {
             for part in [&frames[..6], &frames[6..7], &frames[7..9]] {
                 assert!(
                     mirror
-                        .mirror(
+                        .append_mirrored(
                             mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch"),
                             part.to_vec()
                         )
@@ -352,8 +361,8 @@ fn mirror_refetches_lost_log_end() {
         node.shut_down(process);
         node.disk.kill();
         if zero_round {
-            let round_start_byte = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
-            node.disk.zero(&file_name(location.file_number), round_start_byte, BLOCK_BYTES as u64);
+            let block_start_offset = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
+            node.disk.zero(&file_name(location.file_number), block_start_offset, BLOCK_BYTES as u64);
         } else {
             node.disk.flip_bits(
                 &file_name(location.file_number),
@@ -377,7 +386,7 @@ fn mirror_refetches_lost_log_end() {
             );
             assert!(
                 mirror
-                    .mirror(
+                    .append_mirrored(
                         mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch"),
                         frames[6..].to_vec()
                     )
@@ -394,12 +403,12 @@ fn mirror_refetches_lost_log_end() {
         let rt = runtime();
         let process = rt.block_on(async {
             let process = node.start().expect("the disk should work");
-            let recovered = &process.recovery.shards[&MIRROR_SHARD];
+            let recovered_shard = &process.recovery.shards[&MIRROR_SHARD];
             assert!(
-                recovered.doubt_from.is_none()
-                    && recovered.unsure_from.is_none()
-                    && recovered.missing_seqs.is_empty(),
-                "{recovered:?}"
+                recovered_shard.doubt_from.is_none()
+                    && recovered_shard.unsure_from.is_none()
+                    && recovered_shard.missing_seqs.is_empty(),
+                "{recovered_shard:?}"
             );
             let mirror = process.host.get(MIRROR_SHARD).expect("a copy");
             assert!(!mirror.progress().is_damaged && mirror.progress().appended == Seq(20));

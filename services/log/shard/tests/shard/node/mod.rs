@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence};
-use meridian_shard::{HostConfig, NoPeers, Placement, Publish, RequestId, ShardHost, SoleReplica};
+use meridian_shard::{HostConfig, NoPeers, Placement, Publish, RequestId, ShardHost, SingleNodePlacement};
 use meridian_storage::index::{Index, MemoryKeyValue};
 use meridian_storage::{
     ChainHash, DiskIdentity, Frame, FrameHeader, FrameKind, Recovered, SimDisk, Volume, VolumeConfig,
@@ -36,9 +36,9 @@ pub struct SimNode {
     /// The origin that the node's region writes as.
     pub local_origin: Origin,
     /// Creates the shard placement policy each time the node starts.
-    pub placement: fn(SoleReplica) -> Arc<dyn Placement>,
+    pub placement: fn(SingleNodePlacement) -> Arc<dyn Placement>,
     /// Idle time after which the applied mark is written to the volume.
-    pub mark_delay: Duration,
+    pub applied_mark_delay: Duration,
     /// Idle time after which the writer appends an empty write round, as proof that the previous write was synced.
     pub writer_idle_delay: Duration,
     /// Disk space that the volume keeps free.
@@ -69,7 +69,7 @@ impl SimNode {
             boot_count: 0,
             local_origin: LOCAL_ORIGIN,
             placement: |sole_replica| Arc::new(sole_replica),
-            mark_delay: Duration::from_secs(3600),
+            applied_mark_delay: Duration::from_secs(3600),
             writer_idle_delay: Duration::from_millis(1),
             reserve_bytes: VOLUME_CONFIG.reserve_bytes,
         }
@@ -79,10 +79,10 @@ impl SimNode {
     pub fn start(&mut self) -> Option<NodeProcess> {
         self.boot_count += 1;
         let index = Arc::new(Index::open(self.kv.clone()).expect("an index"));
-        let applied_seq =
+        let applied_seq_of =
             |shard| index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let config = VolumeConfig { reserve_bytes: self.reserve_bytes, ..VOLUME_CONFIG };
-        let (volume, recovery) = match Volume::open(Arc::new(self.disk.clone()), config, &applied_seq) {
+        let (volume, recovery) = match Volume::open(Arc::new(self.disk.clone()), config, &applied_seq_of) {
             Ok(open_result) => open_result,
             Err(VolumeError::Io { .. }) => return None,
             Err(error) => panic!("{error}"),
@@ -95,27 +95,27 @@ impl SimNode {
         });
         let (writer, writer_thread) = VolumeWriter::spawn(volume, config, on_fatal).expect("two threads");
         let fatal_errors = Arc::new(Mutex::new(Vec::new()));
-        let error_sink = fatal_errors.clone();
+        let shared_fatal_errors = fatal_errors.clone();
         let open_result = ShardHost::open(
             HostConfig {
                 local_node: LOCAL_NODE,
-                boot: Boot(self.boot_count),
+                boot_count: Boot(self.boot_count),
                 local_origin: self.local_origin,
                 shard_count: SHARD_COUNT,
                 tail_cache_bytes: 2_000,
                 producer_cache_size: 4,
                 flush_interval: Duration::from_secs(3600),
-                applied_mark_delay: self.mark_delay,
+                applied_mark_delay: self.applied_mark_delay,
             },
             index.clone(),
             reader,
             writer.clone(),
             Arc::new(SystemClock),
-            (self.placement)(SoleReplica { node: LOCAL_NODE, boot: Boot(self.boot_count) }),
+            (self.placement)(SingleNodePlacement { node: LOCAL_NODE, boot: Boot(self.boot_count) }),
             Arc::new(NoPeers),
             Arc::new(|_| 0),
             recovery.clone(),
-            Arc::new(move |message| error_sink.lock().push(message)),
+            Arc::new(move |message| shared_fatal_errors.lock().push(message)),
             None,
         );
         let Ok(host) = open_result else {
@@ -150,7 +150,7 @@ impl SimNode {
     /// already be dropped, and the caller then decides whether the disk loses power.
     pub fn kill(&mut self, process: NodeProcess) {
         if !self.disk.crashed() {
-            self.disk.crash_at(self.disk.ops() + 1);
+            self.disk.crash_at(self.disk.op_count() + 1);
         }
         self.shut_down(process);
     }
@@ -160,13 +160,13 @@ impl NodeProcess {
     /// Waits until every shard is ready or damaged. Returns `false` if the disk failed first.
     pub async fn wait_ready(&self) -> bool {
         for shard in self.host.all_shards() {
-            let mut watch = shard.watch_progress();
-            let mut failed = self.disk_failed.clone();
+            let mut progress_rx = shard.watch_progress();
+            let mut disk_failed_rx = self.disk_failed.clone();
             tokio::select! {
-                result = watch.wait_for(|p| p.is_ready || p.is_damaged) => {
+                result = progress_rx.wait_for(|p| p.is_ready || p.is_damaged) => {
                     result.expect("a task");
                 }
-                _ = failed.wait_for(|failed| *failed) => return false,
+                _ = disk_failed_rx.wait_for(|disk_failed_rx| *disk_failed_rx) => return false,
             }
         }
         true
@@ -174,10 +174,10 @@ impl NodeProcess {
 
     /// Awaits `future`, or returns `None` if the disk fails first.
     pub async fn unless_disk_fails<T>(&self, future: impl Future<Output = T>) -> Option<T> {
-        let mut failed = self.disk_failed.clone();
+        let mut disk_failed_rx = self.disk_failed.clone();
         tokio::select! {
             output = future => Some(output),
-            _ = failed.wait_for(|failed| *failed) => None,
+            _ = disk_failed_rx.wait_for(|disk_failed_rx| *disk_failed_rx) => None,
         }
     }
 }
@@ -228,7 +228,7 @@ pub fn build_publish(partition: Partition, sequence: i32, event_count: u32, padd
 pub fn origin_frames(count: u64) -> Vec<Frame> {
     let mut frames: Vec<Frame> = Vec::new();
     for seq in 1..=count {
-        let fields = FrameHeader {
+        let header_fields = FrameHeader {
             kind: FrameKind::Tick,
             origin: MIRROR_SHARD.origin,
             shard: MIRROR_SHARD.no,
@@ -245,7 +245,7 @@ pub fn origin_frames(count: u64) -> Vec<Frame> {
             chain_hash: ChainHash::GENESIS,
         };
         let previous_chain = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
-        frames.push(Frame::build(fields, previous_chain, Bytes::from(vec![seq as u8; 200])));
+        frames.push(Frame::build(header_fields, previous_chain, Bytes::from(vec![seq as u8; 200])));
     }
     frames
 }

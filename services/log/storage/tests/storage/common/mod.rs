@@ -20,7 +20,7 @@ pub const VOLUME_SECRET: [u8; 16] = *b"0123456789abcdef";
 
 /// Returns the seeds to run: `base` of them, multiplied by `MERIDIAN_SEEDS`.
 pub fn seeds(base_count: u64) -> std::ops::Range<u64> {
-    let multiplier =
+    let seed_multiplier =
         std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("MERIDIAN_SEEDS is a number"));
     // `MERIDIAN_SEED=n` reruns a single seed.
     match std::env::var("MERIDIAN_SEED") {
@@ -28,7 +28,7 @@ pub fn seeds(base_count: u64) -> std::ops::Range<u64> {
             let seed = seed.parse().expect("MERIDIAN_SEED is a number");
             seed..seed + 1
         }
-        Err(_) => 0..base_count * multiplier,
+        Err(_) => 0..base_count * seed_multiplier,
     }
 }
 
@@ -91,7 +91,8 @@ pub fn snapshot_dir(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, [i64; 4])> {
     files.chain([dir.to_owned()]).map(snapshot_entry).collect()
 }
 
-/// The expected logs and promises of a volume, with the locations of acknowledged frames.
+/// The expected state of a volume: each shard's frames, with their locations once acknowledged, and its leader-epoch
+/// promise.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VolumeModel {
     pub shards: BTreeMap<ShardId, Vec<(Frame, Option<FrameLocation>)>>,
@@ -158,15 +159,17 @@ impl VolumeModel {
                     log.len()
                 ));
             }
-            let expected = &log[log.len().min(applied_seq_of(*id).0 as usize)..];
-            if recovered_shard.frames.len() != expected.len() {
+            let expected_frames = &log[log.len().min(applied_seq_of(*id).0 as usize)..];
+            if recovered_shard.frames.len() != expected_frames.len() {
                 return Some(format!(
                     "{id}: {} frames, expected {}",
                     recovered_shard.frames.len(),
-                    expected.len()
+                    expected_frames.len()
                 ));
             }
-            for ((seq, location), (frame, acked_location)) in recovered_shard.frames.iter().zip(expected) {
+            for ((seq, location), (frame, acked_location)) in
+                recovered_shard.frames.iter().zip(expected_frames)
+            {
                 let read_result = reader.read_expecting(*location, *id, *seq);
                 if read_result.as_ref().ok() != Some(frame) || *seq != frame.header.seq {
                     return Some(format!("{id}:{seq} reads {read_result:?}"));
@@ -175,7 +178,7 @@ impl VolumeModel {
                     return Some(format!("{id}:{seq} has moved from {acked_location:?} to {location:?}"));
                 }
             }
-            // Invariant: every location that was handed out stays readable.
+            // Every frame location that a write has returned must stay readable.
             for (frame, location) in log {
                 if let Some(location) = location
                     && reader.read_expecting_uncached(*location, *id, frame.header.seq).ok().as_ref()

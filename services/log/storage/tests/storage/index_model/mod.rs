@@ -86,12 +86,12 @@ impl LogGenerator {
             _ => Lane { stream: StreamId(0), partition: Partition(0), origin: self.shard.origin },
         };
         let events = if kind == FrameKind::Events { self.rng.random_range(1..20) } else { 0 };
-        let end = self.lane_ends.entry(lane).or_insert(Offset::ZERO);
-        let base_offset = *end;
-        *end = end.plus(u64::from(events));
+        let lane_end = self.lane_ends.entry(lane).or_insert(Offset::ZERO);
+        let base_offset = *lane_end;
+        *lane_end = lane_end.plus(u64::from(events));
         let log_epoch = LogEpoch(self.last_mark.log_epoch.0 + u32::from(kind == FrameKind::EpochStart));
         let hlc = Hlc(self.last_mark.hlc.0 + self.rng.random_range(1..1 << 20));
-        let fields = FrameHeader {
+        let header_fields = FrameHeader {
             kind,
             origin: self.shard.origin,
             shard: self.shard.no,
@@ -108,7 +108,7 @@ impl LogGenerator {
             chain_hash: ChainHash::GENESIS,
         };
         let payload = vec![self.rng.random(); self.rng.random_range(0..300)];
-        let frame = Frame::build(fields, self.last_mark.chain_hash, Bytes::from(payload));
+        let frame = Frame::build(header_fields, self.last_mark.chain_hash, Bytes::from(payload));
         let header = frame.header;
         self.last_mark = AppliedMark { seq: header.seq, log_epoch, hlc, chain_hash: header.chain_hash };
         self.location.byte_offset += u64::from(self.location.len) + 4096 * self.rng.random_range(0..2);
@@ -168,18 +168,22 @@ impl Workload {
         &frames[from..from + count]
     }
 
-    /// Asserts that the index matches the model for the frames up to its marks.
+    /// Asserts that the index matches the model for all frames that the index has applied.
     pub fn check_index(&mut self, index: &Index) {
         let seed = self.seed;
-        let marks: BTreeMap<ShardId, AppliedMark> =
+        let applied_marks: BTreeMap<ShardId, AppliedMark> =
             index.applied_marks().expect("marks").into_iter().collect();
         let mut lanes = Vec::new();
         let mut usage: BTreeMap<StreamId, Usage> = BTreeMap::new();
         for shard in shards() {
-            let count = marks.get(&shard).map_or(0, |mark| mark.seq.0 as usize);
-            let frames = self.frames(shard, Seq(1), count).to_vec();
-            let context = format!("seed {seed}, shard {shard}, {count} frames");
-            assert_eq!(index.applied_mark(shard).expect("a mark"), frames.last().map(mark_of), "{context}");
+            let applied_frame_count = applied_marks.get(&shard).map_or(0, |mark| mark.seq.0 as usize);
+            let frames = self.frames(shard, Seq(1), applied_frame_count).to_vec();
+            let context = format!("seed {seed}, shard {shard}, {applied_frame_count} frames");
+            assert_eq!(
+                index.applied_mark(shard).expect("a mark"),
+                frames.last().map(applied_mark_of),
+                "{context}"
+            );
             let locations: Vec<_> = frames.iter().map(|frame| (frame.header.seq, frame.location)).collect();
             assert!(index.locations(shard, Seq(0), usize::MAX).expect("places") == locations, "{context}");
             for lane in lanes_in(shard) {
@@ -187,12 +191,12 @@ impl Workload {
                     frame.header.kind == FrameKind::Events && frame.header.lane() == lane
                 };
                 let frames: Vec<FrameEffects> = frames.iter().filter(is_in_lane).cloned().collect();
-                let state = check_lane(index, lane, &frames, &format!("{context}, lane {lane}"));
-                if let Some(state) = state {
+                let lane_state = check_lane(index, lane, &frames, &format!("{context}, lane {lane}"));
+                if let Some(lane_state) = lane_state {
                     let usage = usage.entry(lane.stream).or_default();
-                    usage.events += state.events;
-                    usage.bytes += state.bytes;
-                    lanes.push((lane, state));
+                    usage.events += lane_state.total_events;
+                    usage.bytes += lane_state.total_bytes;
+                    lanes.push((lane, lane_state));
                 }
             }
         }
@@ -202,14 +206,18 @@ impl Workload {
             let stream_lanes: Vec<_> =
                 lanes.iter().filter(|(lane, _)| lane.stream == stream).copied().collect();
             assert_eq!(index.lanes_of(stream).expect("lanes"), stream_lanes, "seed {seed}");
-            let expected = usage.get(&stream).copied().unwrap_or_default();
-            assert_eq!(index.usage(TENANT, stream).expect("usage"), expected, "seed {seed}, stream {stream}");
+            let expected_usage = usage.get(&stream).copied().unwrap_or_default();
+            assert_eq!(
+                index.usage(TENANT, stream).expect("usage"),
+                expected_usage,
+                "seed {seed}, stream {stream}"
+            );
         }
     }
 }
 
-/// Returns the applied mark after `frame`.
-pub fn mark_of(frame: &FrameEffects) -> AppliedMark {
+/// Returns the position that the index records for a shard once `frame` is applied.
+pub fn applied_mark_of(frame: &FrameEffects) -> AppliedMark {
     let FrameHeader { seq, log_epoch, hlc, chain_hash, .. } = frame.header;
     AppliedMark { seq, log_epoch, hlc, chain_hash }
 }
@@ -233,8 +241,8 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
         last_hlc: last_frame.header.hlc,
         last_timestamp: last_frame.max_timestamp,
         max_timestamp: frames.iter().map(|frame| frame.max_timestamp).max().expect("at least one frame"),
-        bytes: frames.iter().map(|frame| u64::from(frame.header.payload_len)).sum(),
-        events: frames.iter().map(|frame| u64::from(frame.header.events)).sum(),
+        total_bytes: frames.iter().map(|frame| u64::from(frame.header.payload_len)).sum(),
+        total_events: frames.iter().map(|frame| u64::from(frame.header.events)).sum(),
         dropped_bytes: 0,
     });
     assert_eq!(index.lane(lane).expect("a lane"), state, "{context}");
@@ -246,7 +254,7 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
         let contains_offset =
             |candidate: &&IndexedFrame| candidate.base_offset <= offset && offset < candidate.next_offset();
         let expected = indexed_frames.iter().find(contains_offset).copied();
-        assert_eq!(index.locate(lane, offset).expect("a frame"), expected, "{context}, offset {offset}");
+        assert_eq!(index.find_frame(lane, offset).expect("a frame"), expected, "{context}, offset {offset}");
         let following_frames: Vec<IndexedFrame> = indexed_frames
             .iter()
             .filter(|candidate| candidate.next_offset() > offset)
@@ -260,16 +268,21 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
         );
     }
 
-    let times: BTreeSet<u64> = frames
+    let lookup_timestamps: BTreeSet<u64> = frames
         .iter()
         .step_by(1 + frames.len() / 40)
         .flat_map(|frame| [frame.max_timestamp.0 - 1, frame.max_timestamp.0, frame.max_timestamp.0 + 1])
         .chain([0, u64::MAX])
         .collect();
-    for time in times.into_iter().map(Timestamp) {
+    for time in lookup_timestamps.into_iter().map(Timestamp) {
         let first_match = frames.iter().find(|frame| frame.max_timestamp >= time);
         let expected = first_match.map(|frame| frame.header.base_offset);
-        assert_eq!(index.offset_at(lane, time).expect("an offset"), expected, "{context}, time {}", time.0);
+        assert_eq!(
+            index.offset_at_time(lane, time).expect("an offset"),
+            expected,
+            "{context}, time {}",
+            time.0
+        );
     }
 
     let producers = index.producers_of(lane, ProducerId(0), usize::MAX).expect("producers");
@@ -283,7 +296,7 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
 /// Computes each producer's most recent batches in its highest epoch.
 fn expected_producers(frames: &[FrameEffects]) -> Vec<(ProducerId, ProducerState)> {
     let batches = || frames.iter().filter_map(|frame| Some((frame, frame.producer?)));
-    let ids: BTreeSet<ProducerId> = batches().map(|(_, batch)| batch.id).collect();
+    let producer_ids: BTreeSet<ProducerId> = batches().map(|(_, batch)| batch.id).collect();
     let state = |id| {
         let epoch = batches().filter(|(_, batch)| batch.id == id).map(|(_, batch)| batch.epoch).max()?;
         let mut batches: Vec<RecentBatch> = batches()
@@ -299,5 +312,5 @@ fn expected_producers(frames: &[FrameEffects]) -> Vec<(ProducerId, ProducerState
         batches.drain(..batches.len().saturating_sub(MAX_RECENT_BATCHES));
         Some((id, ProducerState { epoch, batches }))
     };
-    ids.into_iter().filter_map(state).collect()
+    producer_ids.into_iter().filter_map(state).collect()
 }

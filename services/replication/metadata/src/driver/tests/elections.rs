@@ -6,7 +6,7 @@ use super::*;
 fn started_election() -> Harness {
     let mut harness = Harness::with_shard(3, &[1, 2, 3]);
     harness.heartbeat_all();
-    assert_eq!((harness.epochs_begun(), harness.row().latest_epoch), (1, LeaderEpoch(1)));
+    assert_eq!((harness.epochs_begun(), harness.shard_row().latest_epoch), (1, LeaderEpoch(1)));
     harness
 }
 
@@ -20,9 +20,9 @@ fn sort_by_leader_rank(nodes: &[u32]) -> Vec<u32> {
 #[test]
 fn elects_first_leader() {
     let mut harness = started_election();
-    assert_eq!((1..=3).map(|node| harness.fence_count(node)).collect::<Vec<_>>(), [1, 1, 1]);
+    assert_eq!((1..=3).map(|node| harness.fence_request_count(node)).collect::<Vec<_>>(), [1, 1, 1]);
     for node in 1..=3 {
-        harness.promise_intact(node, log_end(0, 0));
+        harness.promise_with_intact_log(node, log_end(0, 0));
     }
     assert_eq!(harness.leader().unwrap().node, NodeId(sort_by_leader_rank(&[1, 2, 3])[0]));
     let notified_nodes: Vec<NodeId> = harness.announcements.iter().map(|(node, _)| *node).collect();
@@ -32,10 +32,10 @@ fn elects_first_leader() {
 #[test]
 fn compares_logs_by_epoch_then_length() {
     let mut harness = started_election();
-    harness.promise_intact(1, log_end(1, 90));
+    harness.promise_with_intact_log(1, log_end(1, 90));
     assert_eq!(harness.leader(), None, "one of three is no majority");
-    harness.promise_intact(2, log_end(2, 5));
-    harness.promise_intact(3, log_end(1, 99));
+    harness.promise_with_intact_log(2, log_end(2, 5));
+    harness.promise_with_intact_log(3, log_end(1, 99));
     assert_eq!(harness.leader().unwrap().node, NodeId(2));
 }
 
@@ -43,18 +43,18 @@ fn compares_logs_by_epoch_then_length() {
 fn waits_briefly_for_preferred_node() {
     let mut harness = started_election();
     let ranked_nodes = sort_by_leader_rank(&[1, 2, 3]);
-    harness.promise_intact(ranked_nodes[1], log_end(1, 5));
-    harness.promise_intact(ranked_nodes[2], log_end(1, 5));
+    harness.promise_with_intact_log(ranked_nodes[1], log_end(1, 5));
+    harness.promise_with_intact_log(ranked_nodes[2], log_end(1, 5));
     assert_eq!(harness.leader(), None);
-    harness.run(20, &[]);
+    harness.run_for_ms(20, &[]);
     assert_eq!(harness.leader(), None);
-    harness.promise_intact(ranked_nodes[0], log_end(1, 5));
+    harness.promise_with_intact_log(ranked_nodes[0], log_end(1, 5));
     assert_eq!(harness.leader().unwrap().node, NodeId(ranked_nodes[0]));
 
     let mut harness = started_election();
-    harness.promise_intact(ranked_nodes[1], log_end(1, 5));
-    harness.promise_intact(ranked_nodes[2], log_end(1, 5));
-    harness.run(60, &[]);
+    harness.promise_with_intact_log(ranked_nodes[1], log_end(1, 5));
+    harness.promise_with_intact_log(ranked_nodes[2], log_end(1, 5));
+    harness.run_for_ms(60, &[]);
     assert_eq!(harness.leader().unwrap().node, NodeId(ranked_nodes[1]), "but no more than a moment");
 }
 
@@ -62,11 +62,11 @@ fn waits_briefly_for_preferred_node() {
 fn damaged_replica_supports_no_candidate() {
     let mut harness = started_election();
     harness.promise(1, log_end(1, 9), Some(4));
-    harness.promise_intact(2, log_end(1, 9));
-    harness.run(5_000, &[1, 2]);
+    harness.promise_with_intact_log(2, log_end(1, 9));
+    harness.run_for_ms(5_000, &[1, 2]);
     assert_eq!(harness.leader(), None);
-    harness.promise_intact(3, log_end(1, 8));
-    harness.run(100, &[1, 2]);
+    harness.promise_with_intact_log(3, log_end(1, 8));
+    harness.run_for_ms(100, &[1, 2]);
     assert_eq!(harness.leader().unwrap().node, NodeId(2));
     assert_eq!(harness.epochs_begun(), 1);
 }
@@ -76,15 +76,15 @@ fn mirror_elects_longest_damaged_log_after_all_respond() {
     for (home, expects_leader) in [(RegionId(1), false), (RegionId(2), true)] {
         let mut harness = started_election();
         let config = Config { home_origin: Some(Origin::first(home)), ..Config::default() };
-        harness.driver = Driver::new(config, Timestamp(harness.now_ms));
+        harness.driver = PlacementDriver::new(config, Timestamp(harness.now_ms));
         harness.heartbeat_all();
-        harness.run(1_000, &[1, 2, 3]);
+        harness.run_for_ms(1_000, &[1, 2, 3]);
         harness.promise(1, log_end(1, 9), Some(4));
         harness.promise(2, log_end(1, 7), Some(8));
-        harness.run(5_000, &[1, 2, 3]);
+        harness.run_for_ms(5_000, &[1, 2, 3]);
         assert_eq!(harness.leader(), None, "the third may have more");
-        harness.promise_intact(3, log_end(1, 8));
-        harness.run(100, &[1, 2, 3]);
+        harness.promise_with_intact_log(3, log_end(1, 8));
+        harness.run_for_ms(100, &[1, 2, 3]);
         assert_eq!(harness.leader().map(|leader| leader.node), expects_leader.then_some(NodeId(1)));
     }
 }
@@ -93,9 +93,9 @@ fn mirror_elects_longest_damaged_log_after_all_respond() {
 fn started_mirror_election() -> Harness {
     let mut harness = started_election();
     let config = Config { home_origin: Some(Origin::first(RegionId(2))), ..Config::default() };
-    harness.driver = Driver::new(config, Timestamp(harness.now_ms));
+    harness.driver = PlacementDriver::new(config, Timestamp(harness.now_ms));
     harness.heartbeat_all();
-    harness.run(1_000, &[1, 2, 3]);
+    harness.run_for_ms(1_000, &[1, 2, 3]);
     harness
 }
 
@@ -104,26 +104,26 @@ fn first_past_shard_election_waits_for_live_replicas() {
     for slow_node in 1..=3 {
         let mut harness = started_mirror_election();
         for node in (1..=3).filter(|node| *node != slow_node) {
-            harness.promise_intact(node, log_end(0, 0));
+            harness.promise_with_intact_log(node, log_end(0, 0));
         }
-        harness.run(5_000, &[1, 2, 3]);
+        harness.run_for_ms(5_000, &[1, 2, 3]);
         assert_eq!(harness.leader(), None, "two that hold nothing, and one that lives");
-        harness.promise_intact(slow_node, log_end(1, 9));
+        harness.promise_with_intact_log(slow_node, log_end(1, 9));
         assert_eq!(harness.leader().map(|leader| leader.node), Some(NodeId(slow_node)), "at once");
 
         let mut harness = started_mirror_election();
         for node in (1..=3).filter(|node| *node != slow_node) {
-            harness.promise_intact(node, log_end(0, 0));
+            harness.promise_with_intact_log(node, log_end(0, 0));
         }
         let live_nodes: Vec<u32> = (1..=3).filter(|node| *node != slow_node).collect();
-        harness.run(1_500, &live_nodes);
+        harness.run_for_ms(1_500, &live_nodes);
         assert!(harness.leader().is_some(), "the election does not wait for an unreachable node");
 
         let mut harness = started_mirror_election();
         for node in &live_nodes {
-            harness.promise_intact(*node, log_end(0, 0));
+            harness.promise_with_intact_log(*node, log_end(0, 0));
         }
-        harness.run(12_000, &[1, 2, 3]);
+        harness.run_for_ms(12_000, &[1, 2, 3]);
         assert!(harness.leader().is_some(), "nor one that cannot open the shard, for ever");
     }
 }
@@ -134,16 +134,16 @@ fn draining_node_leads_past_shard_until_others_catch_up() {
     harness.apply(PlacementChange::JoinNode(join_request(4)));
     harness.apply(PlacementChange::Drain { node: NodeId(3) });
     for epoch in 1..=2 {
-        harness.promise_intact(1, log_end(0, 0));
-        harness.promise_intact(2, log_end(0, 0));
-        harness.promise_intact(3, log_end(1, 9));
+        harness.promise_with_intact_log(1, log_end(0, 0));
+        harness.promise_with_intact_log(2, log_end(0, 0));
+        harness.promise_with_intact_log(3, log_end(1, 9));
         let elected = ElectedLeader { epoch: LeaderEpoch(epoch), node: NodeId(3), boot: Boot(1) };
-        assert_eq!(harness.row().last_elected, Some(elected), "even when it is to give way");
+        assert_eq!(harness.shard_row().last_elected, Some(elected), "even when it is to give way");
     }
-    harness.run(6_000, &[1, 2, 3]);
+    harness.run_for_ms(6_000, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 3, "the leadership transfer is retried");
     for node in 1..=3 {
-        harness.promise_intact(node, log_end(1, 9));
+        harness.promise_with_intact_log(node, log_end(1, 9));
     }
     assert!(harness.leader().is_some_and(|leader| leader.node != NodeId(3)), "others have as much by now");
 }
@@ -154,16 +154,16 @@ fn mirror_skips_longest_log_that_failed_to_lead() {
     let mut harness = started_mirror_election();
     harness.non_leading_nodes = vec![3];
     for node in 1..=2 {
-        harness.promise_intact(node, log_end(1, 4));
+        harness.promise_with_intact_log(node, log_end(1, 4));
     }
-    harness.promise_intact(3, log_end(1, 9));
+    harness.promise_with_intact_log(3, log_end(1, 9));
     assert_eq!(harness.leader().map(|leader| leader.node), Some(NodeId(3)));
-    harness.run(2_000, &[1, 2, 3]);
+    harness.run_for_ms(2_000, &[1, 2, 3]);
     for node in 1..=3 {
-        harness.promise_intact(node, log_end(1, if node == 3 { 9 } else { 4 }));
+        harness.promise_with_intact_log(node, log_end(1, if node == 3 { 9 } else { 4 }));
     }
-    harness.run(2_000, &[1, 2, 3]);
-    assert!(harness.leader().is_some_and(|leader| leader.node != NodeId(3)), "{:?}", harness.row());
+    harness.run_for_ms(2_000, &[1, 2, 3]);
+    assert!(harness.leader().is_some_and(|leader| leader.node != NodeId(3)), "{:?}", harness.shard_row());
 }
 
 #[test]
@@ -171,23 +171,23 @@ fn longer_damaged_log_does_not_block_election() {
     let mut harness = Harness::with_shard(5, &[1, 2, 3]);
     harness.heartbeat_all();
     harness.promise(1, log_end(1, 12), Some(4));
-    harness.promise_intact(2, log_end(1, 9));
-    harness.promise_intact(3, log_end(1, 8));
+    harness.promise_with_intact_log(2, log_end(1, 9));
+    harness.promise_with_intact_log(3, log_end(1, 8));
     assert_eq!(harness.leader().map(|leader| leader.node), Some(NodeId(2)), "all have answered");
 }
 
 #[test]
 fn discards_promise_after_restart() {
     let mut harness = started_election();
-    harness.promise_intact(1, log_end(1, 9));
+    harness.promise_with_intact_log(1, log_end(1, 9));
     harness.boot_numbers.insert(1, 2);
     harness.heartbeat(1);
-    assert_eq!(harness.fence_count(1), 2, "the fence is resent immediately");
-    harness.promise_intact(2, log_end(1, 5));
-    harness.run(100, &[1, 2, 3]);
+    assert_eq!(harness.fence_request_count(1), 2, "the fence is resent immediately");
+    harness.promise_with_intact_log(2, log_end(1, 5));
+    harness.run_for_ms(100, &[1, 2, 3]);
     assert_eq!(harness.leader(), None);
-    harness.promise_intact(1, log_end(1, 9));
-    harness.run(100, &[1, 2, 3]);
+    harness.promise_with_intact_log(1, log_end(1, 9));
+    harness.run_for_ms(100, &[1, 2, 3]);
     assert_eq!(
         harness.leader(),
         Some(ElectedLeader { epoch: LeaderEpoch(1), node: NodeId(1), boot: Boot(2) })
@@ -197,13 +197,13 @@ fn discards_promise_after_restart() {
 #[test]
 fn does_not_elect_dead_candidate() {
     let mut harness = started_election();
-    harness.promise_intact(1, log_end(1, 9));
-    harness.run(1_500, &[2, 3]);
-    harness.promise_intact(2, log_end(1, 7));
-    harness.run(2_000, &[2, 3]);
+    harness.promise_with_intact_log(1, log_end(1, 9));
+    harness.run_for_ms(1_500, &[2, 3]);
+    harness.promise_with_intact_log(2, log_end(1, 7));
+    harness.run_for_ms(2_000, &[2, 3]);
     assert_eq!(harness.leader(), None, "node 2 may lack what node 1 has committed");
-    harness.promise_intact(3, log_end(1, 7));
-    harness.run(100, &[2, 3]);
+    harness.promise_with_intact_log(3, log_end(1, 7));
+    harness.run_for_ms(100, &[2, 3]);
     assert!(harness.leader().is_some());
     assert_ne!(harness.leader().unwrap().node, NodeId(1));
 }
@@ -211,41 +211,41 @@ fn does_not_elect_dead_candidate() {
 #[test]
 fn backs_off_fencing_without_new_epoch() {
     let mut harness = started_election();
-    harness.run(10_000, &[1, 2, 3]);
+    harness.run_for_ms(10_000, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 1, "no storm of epochs");
-    assert!((10..25).contains(&harness.fence_count(1)), "{}", harness.fence_count(1));
+    assert!((10..25).contains(&harness.fence_request_count(1)), "{}", harness.fence_request_count(1));
 }
 
 #[test]
 fn starts_epoch_above_higher_promise() {
     let mut harness = started_election();
-    harness.respond_to_fence(2, FenceOutcome::Rejected { promised: LeaderEpoch(7) });
-    assert_eq!(harness.row().latest_epoch, LeaderEpoch(8));
+    harness.respond_to_fence(2, FenceOutcome::Rejected { promised_epoch: LeaderEpoch(7) });
+    assert_eq!(harness.shard_row().latest_epoch, LeaderEpoch(8));
     assert_eq!(harness.epochs_begun(), 2);
 }
 
 #[test]
 fn ignores_response_for_older_epoch() {
     let mut harness = started_election();
-    let promised = FenceOutcome::Promised { end: log_end(0, 0), unsure_from: None };
-    let responses = vec![FenceResponse { shard: shard(0), epoch: LeaderEpoch(1), outcome: promised }];
+    let promised_outcome = FenceOutcome::Promised { log_end: log_end(0, 0), damaged_from_seq: None };
+    let responses = vec![FenceResponse { shard: shard(0), epoch: LeaderEpoch(1), outcome: promised_outcome }];
     harness.apply(PlacementChange::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(2) });
     harness.step(Input::StateChanged);
     for node in [1, 2, 3] {
         harness.step(Input::Fenced { node: NodeId(node), boot: Boot(1), responses: responses.clone() });
     }
-    harness.run(200, &[1, 2, 3]);
+    harness.run_for_ms(200, &[1, 2, 3]);
     assert_eq!(harness.leader(), None);
 }
 
 #[test]
 fn new_driver_continues_started_epoch() {
     let mut harness = started_election();
-    harness.driver = Driver::new(Config::default(), Timestamp(harness.now_ms));
+    harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
     harness.step(Input::Tick);
-    assert_eq!(harness.fence_count(1), 2);
+    assert_eq!(harness.fence_request_count(1), 2);
     for node in 1..=3 {
-        harness.promise_intact(node, log_end(0, 0));
+        harness.promise_with_intact_log(node, log_end(0, 0));
     }
     assert!(harness.leader().is_some());
     assert_eq!(harness.epochs_begun(), 1);
@@ -256,13 +256,13 @@ fn retries_proposal_only_after_timeout() {
     let mut harness = Harness::with_shard(3, &[1, 2, 3]);
     harness.hold_proposals = true;
     harness.heartbeat_all();
-    harness.run(900, &[1, 2, 3]);
+    harness.run_for_ms(900, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 1);
-    harness.run(200, &[1, 2, 3]);
+    harness.run_for_ms(200, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 2, "the proposal is retried after the timeout");
     harness.step(Input::ProposalFailed);
     assert_eq!(harness.epochs_begun(), 2, "a failing group is not hammered");
-    harness.run(60, &[]);
+    harness.run_for_ms(60, &[]);
     assert_eq!(harness.epochs_begun(), 3);
 }
 
@@ -271,39 +271,39 @@ fn election_during_set_change_needs_old_and_new_sets() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.apply(PlacementChange::SetLearner {
         shard: shard(0),
-        version: harness.row().version,
+        version: harness.shard_row().version,
         node: Some(NodeId(4)),
     });
-    let version = harness.row().version;
+    let version = harness.shard_row().version;
     harness.apply(PlacementChange::ChangeReplicaSet {
         shard: shard(0),
         version,
         members: node_ids(&[1, 2, 3, 4]),
     });
     harness.step(Input::StateChanged);
-    assert_eq!((1..=4).map(|node| harness.fence_count(node)).collect::<Vec<_>>(), [1, 1, 1, 1]);
-    harness.promise_intact(4, log_end(1, 9));
-    harness.promise_intact(3, log_end(1, 9));
-    harness.run(200, &[1, 2, 3, 4]);
+    assert_eq!((1..=4).map(|node| harness.fence_request_count(node)).collect::<Vec<_>>(), [1, 1, 1, 1]);
+    harness.promise_with_intact_log(4, log_end(1, 9));
+    harness.promise_with_intact_log(3, log_end(1, 9));
+    harness.run_for_ms(200, &[1, 2, 3, 4]);
     assert_eq!(harness.leader(), None);
-    harness.promise_intact(2, log_end(1, 9));
-    harness.run(60, &[]);
+    harness.promise_with_intact_log(2, log_end(1, 9));
+    harness.run_for_ms(60, &[]);
     assert!(harness.leader().is_some(), "three of four, and two of the three before");
 }
 
 #[test]
 fn removed_member_is_fenced_and_cannot_win() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    let version = harness.row().version;
+    let version = harness.shard_row().version;
     harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[2, 3]) });
     harness.step(Input::StateChanged);
-    assert_eq!(harness.fence_count(1), 1);
-    harness.promise_intact(1, log_end(1, 20));
-    harness.promise_intact(2, log_end(1, 9));
-    harness.run(3_000, &[1, 2, 3]);
+    assert_eq!(harness.fence_request_count(1), 1);
+    harness.promise_with_intact_log(1, log_end(1, 20));
+    harness.promise_with_intact_log(2, log_end(1, 9));
+    harness.run_for_ms(3_000, &[1, 2, 3]);
     assert_eq!(harness.leader(), None, "node 2 may lack what 1 and 3 have");
-    harness.promise_intact(3, log_end(1, 11));
-    harness.run(100, &[1, 2, 3]);
+    harness.promise_with_intact_log(3, log_end(1, 11));
+    harness.run_for_ms(100, &[1, 2, 3]);
     assert_eq!(harness.leader().unwrap().node, NodeId(3), "what node 1 alone has was never committed");
 }
 
@@ -312,20 +312,23 @@ fn removed_member_is_fenced_and_cannot_win() {
 #[test]
 fn reverts_change_if_only_removed_member_can_lead() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
-    let version = harness.row().version;
+    let version = harness.shard_row().version;
     harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[2, 3]) });
     harness.step(Input::StateChanged);
-    harness.promise_intact(1, log_end(1, 20));
-    harness.promise_intact(2, log_end(1, 9));
-    harness.run(1_000, &[1, 2, 3]);
-    assert_eq!(harness.row().members, node_ids(&[2, 3]), "the third lives and may have as much");
+    harness.promise_with_intact_log(1, log_end(1, 20));
+    harness.promise_with_intact_log(2, log_end(1, 9));
+    harness.run_for_ms(1_000, &[1, 2, 3]);
+    assert_eq!(harness.shard_row().members, node_ids(&[2, 3]), "the third lives and may have as much");
     harness.promise(3, log_end(1, 8), Some(9));
-    let row = harness.row();
-    assert_eq!((&row.members, &row.previous_members), (&node_ids(&[1, 2, 3]), &Some(node_ids(&[2, 3]))));
-    harness.promise_intact(1, log_end(1, 20));
-    harness.promise_intact(2, log_end(1, 9));
+    let shard_row = harness.shard_row();
+    assert_eq!(
+        (&shard_row.members, &shard_row.previous_members),
+        (&node_ids(&[1, 2, 3]), &Some(node_ids(&[2, 3])))
+    );
+    harness.promise_with_intact_log(1, log_end(1, 20));
+    harness.promise_with_intact_log(2, log_end(1, 9));
     harness.promise(3, log_end(1, 8), Some(9));
-    harness.run(100, &[1, 2, 3]);
+    harness.run_for_ms(100, &[1, 2, 3]);
     assert_eq!(harness.leader().unwrap().node, NodeId(1));
 }
 
@@ -334,33 +337,33 @@ fn quorum_of_new_replica_set_alone_elects_no_leader() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.apply(PlacementChange::SetLearner {
         shard: shard(0),
-        version: harness.row().version,
+        version: harness.shard_row().version,
         node: Some(NodeId(4)),
     });
-    let (version, members) = (harness.row().version, node_ids(&[1, 2, 3, 4]));
+    let (version, members) = (harness.shard_row().version, node_ids(&[1, 2, 3, 4]));
     harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members });
     harness.step(Input::StateChanged);
-    harness.promise_intact(3, log_end(1, 9));
-    harness.promise_intact(4, log_end(1, 9));
-    harness.run(3_000, &[1, 2, 3, 4]);
+    harness.promise_with_intact_log(3, log_end(1, 9));
+    harness.promise_with_intact_log(4, log_end(1, 9));
+    harness.run_for_ms(3_000, &[1, 2, 3, 4]);
     assert_eq!(
         harness.leader(),
         None,
         "two of four, but one of the three before: 1 and 2 may have committed more"
     );
-    harness.promise_intact(2, log_end(1, 9));
-    harness.run(60, &[]);
+    harness.promise_with_intact_log(2, log_end(1, 9));
+    harness.run_for_ms(60, &[]);
     assert!(harness.leader().is_some());
 }
 
 #[test]
 fn half_of_even_replica_set_can_elect_leader() {
     let mut harness = Harness::with_leader(2, &[1, 2], 1);
-    let (version, members) = (harness.row().version, node_ids(&[2]));
+    let (version, members) = (harness.shard_row().version, node_ids(&[2]));
     harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members });
     harness.step(Input::StateChanged);
-    harness.promise_intact(1, log_end(1, 20));
-    harness.promise_intact(2, log_end(1, 9));
-    harness.run(3_000, &[1, 2]);
+    harness.promise_with_intact_log(1, log_end(1, 20));
+    harness.promise_with_intact_log(2, log_end(1, 9));
+    harness.run_for_ms(3_000, &[1, 2]);
     assert_eq!(harness.leader().unwrap().node, NodeId(2), "what one of two alone has was never committed");
 }

@@ -5,13 +5,13 @@ use super::*;
 #[test]
 fn replaces_dead_leader_once() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
-    harness.run(900, &[2, 3]);
+    harness.run_for_ms(900, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
-    harness.run(10_000, &[2, 3]);
+    harness.run_for_ms(10_000, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 1, "an election that cannot end begins no other");
-    harness.promise_intact(2, log_end(1, 4));
-    harness.promise_intact(3, log_end(1, 4));
-    harness.run(100, &[2, 3]);
+    harness.promise_with_intact_log(2, log_end(1, 4));
+    harness.promise_with_intact_log(3, log_end(1, 4));
+    harness.run_for_ms(100, &[2, 3]);
     assert!(harness.leader().is_some_and(|leader| leader.node != NodeId(1)));
     assert_eq!(harness.epochs_begun(), 1);
 }
@@ -20,10 +20,10 @@ fn replaces_dead_leader_once() {
 fn new_driver_waits_for_startup_grace() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.now_ms += 10_000;
-    harness.driver = Driver::new(Config::default(), Timestamp(harness.now_ms));
-    harness.run(400, &[2, 3]);
+    harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
+    harness.run_for_ms(400, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
-    harness.run(200, &[2, 3]);
+    harness.run_for_ms(200, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 1);
 }
 
@@ -31,7 +31,7 @@ fn new_driver_waits_for_startup_grace() {
 fn new_driver_uses_seeded_heartbeats() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.now_ms += 10_000;
-    harness.driver = Driver::new(Config::default(), Timestamp(harness.now_ms));
+    harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
     for (node, heartbeat_age_ms) in [(1, 1200), (2, 90), (3, 10)] {
         let heartbeat =
             Heartbeat { node: NodeId(node), boot: Boot(1), disk_full: false, led_shards: Vec::new() };
@@ -43,12 +43,12 @@ fn new_driver_uses_seeded_heartbeats() {
     // A node with a recent heartbeat gets its full timeout.
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.now_ms += 10_000;
-    harness.driver = Driver::new(Config::default(), Timestamp(harness.now_ms));
+    harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
     let heartbeat = Heartbeat { node: NodeId(1), boot: Boot(1), disk_full: false, led_shards: Vec::new() };
     harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now_ms - 300));
-    harness.run(600, &[2, 3]);
+    harness.run_for_ms(600, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
-    harness.run(200, &[2, 3]);
+    harness.run_for_ms(200, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 1);
 }
 
@@ -57,13 +57,13 @@ fn heartbeat_clears_suspicion_after_broken_connection() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.now_ms = 50;
     harness.step(Input::Suspect { node: NodeId(1) });
-    harness.run(50, &[1, 2, 3]);
-    harness.run(300, &[1, 2, 3]);
+    harness.run_for_ms(50, &[1, 2, 3]);
+    harness.run_for_ms(300, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
     harness.step(Input::Suspect { node: NodeId(1) });
-    harness.run(150, &[2, 3]);
+    harness.run_for_ms(150, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
-    harness.run(60, &[2, 3]);
+    harness.run_for_ms(60, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 1, "well before dead_after");
 }
 
@@ -72,8 +72,8 @@ fn restarted_leader_needs_new_election() {
     let mut harness = Harness::with_leader(1, &[1], 1);
     harness.boot_numbers.insert(1, 2);
     harness.heartbeat(1);
-    assert_eq!((harness.epochs_begun(), harness.row().latest_epoch), (1, LeaderEpoch(2)));
-    harness.promise_intact(1, log_end(1, 4));
+    assert_eq!((harness.epochs_begun(), harness.shard_row().latest_epoch), (1, LeaderEpoch(2)));
+    harness.promise_with_intact_log(1, log_end(1, 4));
     assert_eq!(harness.leader().unwrap().boot, Boot(2), "in a region of one node too");
 }
 
@@ -94,7 +94,7 @@ fn resends_announcement_until_elected_node_leads() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.announcements.clear();
     harness.non_leading_nodes = vec![1];
-    harness.run(900, &[1, 2, 3]);
+    harness.run_for_ms(900, &[1, 2, 3]);
     assert!((3..=5).contains(&harness.announcements.len()), "{}", harness.announcements.len());
     assert!(
         harness
@@ -103,16 +103,16 @@ fn resends_announcement_until_elected_node_leads() {
             .all(|(node, election)| *node == NodeId(1) && election.elected.node == NodeId(1))
     );
     harness.non_leading_nodes.clear();
-    harness.run(200, &[1, 2, 3]);
+    harness.run_for_ms(200, &[1, 2, 3]);
     harness.announcements.clear();
-    harness.run(1_000, &[1, 2, 3]);
+    harness.run_for_ms(1_000, &[1, 2, 3]);
     assert_eq!(harness.announcements.len(), 0);
 }
 
 #[test]
 fn announces_election_to_node_that_is_reachable_again() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
-    harness.run(2_000, &[1, 2]);
+    harness.run_for_ms(2_000, &[1, 2]);
     harness.announcements.clear();
     harness.heartbeat(3);
     assert_eq!(harness.announcements.len(), 1);
@@ -123,11 +123,11 @@ fn announces_election_to_node_that_is_reachable_again() {
 fn skips_elected_node_that_fails_to_lead() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.non_leading_nodes = vec![1];
-    harness.run(1_300, &[1, 2, 3]);
+    harness.run_for_ms(1_300, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 1);
-    harness.promise_intact(1, log_end(1, 9));
-    harness.promise_intact(2, log_end(1, 9));
-    harness.promise_intact(3, log_end(1, 9));
+    harness.promise_with_intact_log(1, log_end(1, 9));
+    harness.promise_with_intact_log(2, log_end(1, 9));
+    harness.promise_with_intact_log(3, log_end(1, 9));
     assert_ne!(harness.leader().unwrap().node, NodeId(1));
 }
 
@@ -136,10 +136,10 @@ fn backs_off_elections_if_no_node_can_lead() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.non_leading_nodes = vec![1, 2, 3];
     for _ in 0..600 {
-        harness.run(100, &[1, 2, 3]);
+        harness.run_for_ms(100, &[1, 2, 3]);
         if harness.leader().is_none() {
             for node in [1, 2, 3] {
-                harness.promise_intact(node, log_end(1, 9));
+                harness.promise_with_intact_log(node, log_end(1, 9));
             }
         }
     }
@@ -150,12 +150,12 @@ fn backs_off_elections_if_no_node_can_lead() {
 fn never_replaces_leader_that_is_the_only_replica() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.non_leading_nodes = vec![1];
-    harness.run(1_000, &[1, 2, 3]);
+    harness.run_for_ms(1_000, &[1, 2, 3]);
     let epochs_begun = harness.epochs_begun();
-    harness.run(300, &[1]);
+    harness.run_for_ms(300, &[1]);
     let mut single_node = Harness::with_leader(1, &[1], 1);
     single_node.non_leading_nodes = vec![1];
-    single_node.run(10_000, &[1]);
+    single_node.run_for_ms(10_000, &[1]);
     assert_eq!((epochs_begun, single_node.epochs_begun()), (0, 0));
 }
 
@@ -165,18 +165,18 @@ fn draining_leader_steps_down() {
     harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.step(Input::StateChanged);
     assert_eq!(harness.epochs_begun(), 1);
-    harness.promise_intact(1, log_end(1, 12));
-    harness.promise_intact(2, log_end(1, 9));
-    harness.promise_intact(3, log_end(1, 9));
+    harness.promise_with_intact_log(1, log_end(1, 12));
+    harness.promise_with_intact_log(2, log_end(1, 9));
+    harness.promise_with_intact_log(3, log_end(1, 9));
     assert_ne!(harness.leader().unwrap().node, NodeId(1), "what only node 1 has was not committed");
 }
 
 #[test]
 fn draining_leader_stays_without_live_successor() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.run(2_000, &[1, 4]);
+    harness.run_for_ms(2_000, &[1, 4]);
     harness.apply(PlacementChange::Drain { node: NodeId(1) });
-    harness.run(2_000, &[1, 4]);
+    harness.run_for_ms(2_000, &[1, 4]);
     assert_eq!(harness.epochs_begun(), 0);
 }
 
@@ -186,15 +186,15 @@ fn leader_with_full_disk_steps_down() {
     let all_nodes = [1, 2, 3, 4];
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.disk_full_nodes = vec![1];
-    harness.run(100, &all_nodes);
+    harness.run_for_ms(100, &all_nodes);
     assert_eq!(harness.epochs_begun(), 1);
-    harness.promise_intact(1, log_end(1, 12));
-    harness.promise_intact(2, log_end(1, 9));
-    harness.promise_intact(3, log_end(1, 9));
+    harness.promise_with_intact_log(1, log_end(1, 12));
+    harness.promise_with_intact_log(2, log_end(1, 9));
+    harness.promise_with_intact_log(3, log_end(1, 9));
     assert_ne!(harness.leader().unwrap().node, NodeId(1), "what only node 1 has was not committed");
     // With all disks full, no node is a better leader.
     harness.disk_full_nodes = vec![1, 2, 3, 4];
-    harness.run(20_000, &all_nodes);
+    harness.run_for_ms(20_000, &all_nodes);
     assert_eq!(harness.epochs_begun(), 1);
 }
 
@@ -205,9 +205,9 @@ fn leader_with_full_disk_stays_unless_majority_has_space() {
     for (disk_full_nodes, live_nodes) in [(vec![2], vec![1, 2, 3, 4]), (vec![], vec![1, 2, 4])] {
         let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
         harness.disk_full_nodes = disk_full_nodes;
-        harness.run(2_000, &live_nodes);
+        harness.run_for_ms(2_000, &live_nodes);
         harness.disk_full_nodes.push(1);
-        harness.run(20_000, &live_nodes);
+        harness.run_for_ms(20_000, &live_nodes);
         assert_eq!(harness.epochs_begun(), 0, "{live_nodes:?}");
     }
 }
@@ -217,10 +217,10 @@ fn set_change_settles_after_leader_commits() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.apply(PlacementChange::SetLearner {
         shard: shard(0),
-        version: harness.row().version,
+        version: harness.shard_row().version,
         node: Some(NodeId(4)),
     });
-    let version = harness.row().version;
+    let version = harness.shard_row().version;
     harness.apply(PlacementChange::ChangeReplicaSet {
         shard: shard(0),
         version,
@@ -229,14 +229,14 @@ fn set_change_settles_after_leader_commits() {
     harness.reports_committed = false;
     harness.step(Input::StateChanged);
     for node in 1..=4 {
-        harness.promise_intact(node, log_end(1, 9));
+        harness.promise_with_intact_log(node, log_end(1, 9));
     }
     assert!(harness.leader().is_some());
     harness.hold_proposals = true;
-    harness.run(500, &[1, 2, 3, 4]);
-    assert!(harness.row().previous_members.is_some());
+    harness.run_for_ms(500, &[1, 2, 3, 4]);
+    assert!(harness.shard_row().previous_members.is_some());
     harness.reports_committed = true;
-    harness.run(100, &[1, 2, 3, 4]);
+    harness.run_for_ms(100, &[1, 2, 3, 4]);
     assert_eq!(
         harness.proposed_changes,
         [
@@ -255,17 +255,20 @@ fn set_change_settles_after_leader_commits() {
 fn local_node_is_always_live() {
     let mut harness = Harness::with_leader(1, &[1], 1);
     let config = Config { local_node: Some(NodeId(1)), ..Config::default() };
-    harness.driver = Driver::new(config, Timestamp(harness.now_ms));
-    harness.run(5_000, &[]);
+    harness.driver = PlacementDriver::new(config, Timestamp(harness.now_ms));
+    harness.run_for_ms(5_000, &[]);
     harness.heartbeat(1);
-    harness.run(5_000, &[]);
+    harness.run_for_ms(5_000, &[]);
     assert_eq!(harness.epochs_begun(), 0, "its heartbeats are late, but it runs the driver");
 
     harness.hold_proposals = true;
     harness.boot_numbers.insert(1, 2);
     harness.heartbeat(1);
     assert_eq!(harness.epochs_begun(), 1);
-    let reason =
-        harness.driver.election_reason(&harness.state, harness.leader().unwrap(), Timestamp(harness.now_ms));
+    let reason = harness.driver.election_reason(
+        &harness.placement,
+        harness.leader().unwrap(),
+        Timestamp(harness.now_ms),
+    );
     assert_eq!(reason, "the leader restarted");
 }

@@ -17,8 +17,8 @@ use super::*;
 use crate::placement::{Bootstrap, ElectedLeader, JoinRequest, Placement, PlacementChange, ShardRow};
 use crate::testing::{CLUSTER, disk_uuid};
 
-pub(super) fn shard(no: u16) -> ShardId {
-    ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) }
+pub(super) fn shard(shard_no: u16) -> ShardId {
+    ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(shard_no) }
 }
 
 pub(super) fn node_ids(nodes: &[u32]) -> Vec<NodeId> {
@@ -56,8 +56,8 @@ pub(super) fn log_end(epoch: u32, seq: u64) -> LogEnd {
 
 /// A driver and its placement state. Proposals are applied immediately unless `hold_proposals` is set.
 pub(super) struct Harness {
-    pub driver: Driver,
-    pub state: Placement,
+    pub driver: PlacementDriver,
+    pub placement: Placement,
     pub now_ms: u64,
     pub hold_proposals: bool,
     /// All changes proposed so far.
@@ -77,8 +77,8 @@ pub(super) struct Harness {
 impl Harness {
     pub fn new(nodes: u32) -> Self {
         Self {
-            driver: Driver::new(Config::default(), Timestamp(0)),
-            state: bootstrapped_region(nodes),
+            driver: PlacementDriver::new(Config::default(), Timestamp(0)),
+            placement: bootstrapped_region(nodes),
             now_ms: 0,
             hold_proposals: false,
             proposed_changes: Vec::new(),
@@ -111,20 +111,20 @@ impl Harness {
     }
 
     pub fn apply(&mut self, change: PlacementChange) {
-        self.state.apply_change(change).unwrap();
+        self.placement.apply_change(change).unwrap();
     }
 
-    pub fn row(&self) -> &ShardRow {
-        self.state.shard(shard(0)).unwrap()
+    pub fn shard_row(&self) -> &ShardRow {
+        self.placement.shard(shard(0)).unwrap()
     }
 
     pub fn leader(&self) -> Option<ElectedLeader> {
-        self.row().leader()
+        self.shard_row().leader()
     }
 
     pub fn step(&mut self, input: Input) {
         let mut effects = Vec::new();
-        self.driver.step(&self.state, input, Timestamp(self.now_ms), &mut effects);
+        self.driver.step(&self.placement, input, Timestamp(self.now_ms), &mut effects);
         let mut proposal_count = 0;
         for effect in effects {
             match effect {
@@ -134,7 +134,7 @@ impl Harness {
                     self.proposed_changes.extend(changes.clone());
                     if !self.hold_proposals {
                         for change in changes {
-                            self.state.apply_change(change).unwrap();
+                            self.placement.apply_change(change).unwrap();
                         }
                         self.step(Input::StateChanged);
                     }
@@ -152,7 +152,7 @@ impl Harness {
     pub fn heartbeat(&mut self, node: u32) {
         let boot = Boot(self.boot_numbers[&node]);
         let led_shards = self
-            .state
+            .placement
             .shards()
             .filter_map(|(shard, row)| Some((shard, row.leader()?)))
             .filter(|(_, leader)| *leader == ElectedLeader { node: NodeId(node), boot, ..*leader })
@@ -176,7 +176,7 @@ impl Harness {
     }
 
     /// Advances time by `duration_ms`, with a tick every 10 ms and heartbeats from `live_nodes` every 100 ms.
-    pub fn run(&mut self, duration_ms: u64, live_nodes: &[u32]) {
+    pub fn run_for_ms(&mut self, duration_ms: u64, live_nodes: &[u32]) {
         for _ in 0..duration_ms / 10 {
             self.now_ms += 10;
             if self.now_ms.is_multiple_of(100) {
@@ -189,17 +189,17 @@ impl Harness {
     }
 
     /// Has `node` promise the latest epoch of shard 0 with an undamaged log.
-    pub fn promise_intact(&mut self, node: u32, end: LogEnd) {
+    pub fn promise_with_intact_log(&mut self, node: u32, end: LogEnd) {
         self.promise(node, end, None);
     }
 
-    pub fn promise(&mut self, node: u32, end: LogEnd, unsure_from: Option<u64>) {
-        let outcome = FenceOutcome::Promised { end, unsure_from: unsure_from.map(Seq) };
+    pub fn promise(&mut self, node: u32, log_end: LogEnd, unsure_from: Option<u64>) {
+        let outcome = FenceOutcome::Promised { log_end, damaged_from_seq: unsure_from.map(Seq) };
         self.respond_to_fence(node, outcome);
     }
 
     pub fn respond_to_fence(&mut self, node: u32, outcome: FenceOutcome) {
-        let response = FenceResponse { shard: shard(0), epoch: self.row().latest_epoch, outcome };
+        let response = FenceResponse { shard: shard(0), epoch: self.shard_row().latest_epoch, outcome };
         let boot = Boot(self.boot_numbers[&node]);
         self.step(Input::Fenced { node: NodeId(node), boot, responses: vec![response] });
     }
@@ -211,20 +211,20 @@ impl Harness {
             .count()
     }
 
-    pub fn fence_count(&self, node: u32) -> usize {
+    pub fn fence_request_count(&self, node: u32) -> usize {
         self.fence_requests.iter().filter(|(to, _, _)| *to == NodeId(node)).count()
     }
 }
 
 #[test]
 fn leader_ranking_spreads_shards_evenly_over_nodes() {
-    let mut first_choices = [0usize; 5];
+    let mut top_rank_counts = [0usize; 5];
     for no in 0..320 {
         let best_node =
             (0..5u32).max_by_key(|node| rank::rank(rank::Ranking::Leader, shard(no), NodeId(node + 1)));
-        first_choices[best_node.unwrap() as usize] += 1;
+        top_rank_counts[best_node.unwrap() as usize] += 1;
     }
-    assert!(first_choices.iter().all(|count| (40..90).contains(count)), "{first_choices:?}");
+    assert!(top_rank_counts.iter().all(|count| (40..90).contains(count)), "{top_rank_counts:?}");
 }
 
 #[test]

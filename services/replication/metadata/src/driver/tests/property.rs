@@ -10,9 +10,9 @@ const SEED_COUNT: u64 = 400;
 
 /// Injects one random fault or operator action. Called about every 100 ms.
 fn inject_fault(cluster: &mut SimCluster) {
-    let nodes = cluster.nodes.len() as u32;
-    let node = NodeId(cluster.rng.random_range(1..=nodes));
-    let other_node = NodeId(cluster.rng.random_range(1..=nodes));
+    let node_count = cluster.nodes.len() as u32;
+    let node = NodeId(cluster.rng.random_range(1..=node_count));
+    let other_node = NodeId(cluster.rng.random_range(1..=node_count));
     match cluster.rng.random_range(0..17) {
         0 | 1 => cluster.crash(node),
         2..=5 => {
@@ -30,19 +30,20 @@ fn inject_fault(cluster: &mut SimCluster) {
         10 => cluster.max_delay_ms = cluster.rng.random_range(0..150),
         11 => cluster.loss_percent = cluster.rng.random_range(0..15),
         12 => {
-            let _ = cluster.state.apply_change(PlacementChange::Drain { node });
+            let _ = cluster.placement.apply_change(PlacementChange::Drain { node });
         }
         13 => {
-            let _ = cluster.state.apply_change(PlacementChange::Undrain { node });
+            let _ = cluster.placement.apply_change(PlacementChange::Undrain { node });
         }
         14 => {
-            let shards = cluster.state.shards().count() as u16;
-            let shard = shard(cluster.rng.random_range(0..shards));
-            let _ = cluster.state.apply_change(PlacementChange::Move { shard, from: node, to: other_node });
+            let shard_count = cluster.placement.shards().count() as u16;
+            let shard = shard(cluster.rng.random_range(0..shard_count));
+            let _ =
+                cluster.placement.apply_change(PlacementChange::Move { shard, from: node, to: other_node });
         }
         15 => {
             let replicas = cluster.rng.random_range(1..=3);
-            let _ = cluster.state.apply_change(PlacementChange::SetReplication { replicas });
+            let _ = cluster.placement.apply_change(PlacementChange::SetReplication { replicas });
         }
         _ => cluster.repair_logs(),
     }

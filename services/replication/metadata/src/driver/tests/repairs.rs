@@ -8,8 +8,8 @@ impl Harness {
     /// Finishes an election of shard 0 by having every live replica report the same log.
     fn promise_all(&mut self, live_nodes: &[u32]) {
         for node in live_nodes {
-            if self.leader().is_none() && self.row().is_voter(NodeId(*node)) {
-                self.promise_intact(*node, log_end(1, 9));
+            if self.leader().is_none() && self.shard_row().is_voter(NodeId(*node)) {
+                self.promise_with_intact_log(*node, log_end(1, 9));
             }
         }
     }
@@ -17,8 +17,8 @@ impl Harness {
     /// Runs until the replica set is stable, with learners that catch up immediately.
     fn run_until_stable(&mut self, live_nodes: &[u32]) {
         for _ in 0..50 {
-            self.caught_up_learner = self.row().learner.map(|node| node.0);
-            self.run(100, live_nodes);
+            self.caught_up_learner = self.shard_row().learner.map(|node| node.0);
+            self.run_for_ms(100, live_nodes);
             self.promise_all(live_nodes);
         }
     }
@@ -30,9 +30,9 @@ fn creates_desired_shards_on_live_nodes() {
     harness.disk_full_nodes = vec![4];
     harness.hold_proposals = true;
     harness.step(Input::DesiredShards((0..20).map(shard).collect()));
-    harness.run(400, &[1, 2, 4]);
+    harness.run_for_ms(400, &[1, 2, 4]);
     assert_eq!(harness.proposed_changes, [], "node 3 may still report");
-    harness.run(200, &[1, 2, 4]);
+    harness.run_for_ms(200, &[1, 2, 4]);
     assert_eq!(harness.proposed_changes.len(), 20);
     for change in &harness.proposed_changes {
         let PlacementChange::CreateShard { members, .. } = change else { panic!("{change:?}") };
@@ -46,7 +46,7 @@ fn places_shards_even_if_all_nodes_are_draining() {
     harness.hold_proposals = true;
     harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.step(Input::DesiredShards(vec![shard(0)]));
-    harness.run(600, &[1, 2]);
+    harness.run_for_ms(600, &[1, 2]);
     assert_eq!(
         harness.proposed_changes,
         [PlacementChange::CreateShard { shard: shard(0), members: node_ids(&[2]) }],
@@ -57,8 +57,8 @@ fn places_shards_even_if_all_nodes_are_draining() {
     harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.apply(PlacementChange::Drain { node: NodeId(2) });
     harness.step(Input::DesiredShards(vec![shard(0)]));
-    harness.run(600, &[1, 2]);
-    assert_eq!(harness.state.shard(shard(0)).unwrap().members, node_ids(&[1, 2]));
+    harness.run_for_ms(600, &[1, 2]);
+    assert_eq!(harness.placement.shard(shard(0)).unwrap().members, node_ids(&[1, 2]));
 }
 
 /// Returns a restored region of six nodes with replication factor 3. `holders` gives each node's seq in past shard 0.
@@ -68,7 +68,7 @@ fn restored_region(holders: &[(u32, u64)]) -> Harness {
     let home_origin = Some(Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin });
     let config =
         Config { home_origin, past_shard_holders: [(shard(0), holders)].into(), ..Config::default() };
-    harness.driver = Driver::new(config, Timestamp(0));
+    harness.driver = PlacementDriver::new(config, Timestamp(0));
     harness.hold_proposals = true;
     harness.step(Input::DesiredShards(vec![shard(0), shard(1)]));
     harness
@@ -87,7 +87,7 @@ fn initial_replica_sets(harness: &Harness) -> [Option<Vec<NodeId>>; 2] {
 }
 
 #[test]
-fn initial_set_of_past_shard_includes_holders() {
+fn past_shard_is_placed_on_nodes_that_store_it() {
     let mut nodes: Vec<u32> = (1..=6).collect();
     nodes.sort_by_key(|node| std::cmp::Reverse(rank::rank(rank::Ranking::Replica, shard(0), NodeId(*node))));
     let (top_ranked, low_ranked) = (nodes[0], &nodes[3..]);
@@ -99,50 +99,50 @@ fn initial_set_of_past_shard_includes_holders() {
     // A node that stores part of the past shard is chosen even if its disk is full.
     let mut harness = restored_region(&[(low_ranked[0], 9), (low_ranked[1], 7)]);
     harness.disk_full_nodes = vec![low_ranked[0]];
-    harness.run(1_000, &[1, 2, 3, 4, 5, 6]);
+    harness.run_for_ms(1_000, &[1, 2, 3, 4, 5, 6]);
     assert_eq!(initial_replica_sets(&harness)[0], sorted_set(&[low_ranked[0], low_ranked[1], top_ranked]));
     // More nodes store part of the past shard than the replica set has room for.
     let mut harness =
         restored_region(&[(low_ranked[0], 9), (low_ranked[1], 7), (top_ranked, 1), (low_ranked[2], 8)]);
-    harness.run(1_000, &[1, 2, 3, 4, 5, 6]);
+    harness.run_for_ms(1_000, &[1, 2, 3, 4, 5, 6]);
     assert_eq!(initial_replica_sets(&harness)[0], sorted_set(low_ranked));
 }
 
 #[test]
 fn colocates_new_shard_with_past_shard() {
-    let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
+    let home_origin = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
     for (no, holder) in (0..4).flat_map(|no| (1..=6).map(move |holder| (no, holder))) {
-        let (past, current) = (shard(no), ShardId { origin: home, ..shard(no) });
+        let (past, current) = (shard(no), ShardId { origin: home_origin, ..shard(no) });
         let mut harness = Harness::new(6);
         let past_shard_holders = [(past, [(NodeId(holder), Seq(9))].into())].into();
-        let config = Config { home_origin: Some(home), past_shard_holders, ..Config::default() };
-        harness.driver = Driver::new(config, Timestamp(0));
+        let config = Config { home_origin: Some(home_origin), past_shard_holders, ..Config::default() };
+        harness.driver = PlacementDriver::new(config, Timestamp(0));
         harness.step(Input::DesiredShards(vec![past, current]));
         let other_nodes: Vec<u32> = (1..=6).filter(|node| *node != holder).collect();
-        harness.run(1_000, &other_nodes);
+        harness.run_for_ms(1_000, &other_nodes);
         assert!(
-            harness.state.shard(past).is_none() && harness.state.shard(current).is_none(),
+            harness.placement.shard(past).is_none() && harness.placement.shard(current).is_none(),
             "the holder is waited for"
         );
-        harness.run(200, &[1, 2, 3, 4, 5, 6]);
+        harness.run_for_ms(200, &[1, 2, 3, 4, 5, 6]);
         let [past, current] =
-            [past, current].map(|shard| harness.state.shard(shard).unwrap().members.clone());
+            [past, current].map(|shard| harness.placement.shard(shard).unwrap().members.clone());
         assert!(past.contains(&NodeId(holder)) && past == current, "{past:?} {current:?}");
     }
 }
 
 #[test]
-fn waits_for_longest_holder_until_removed() {
+fn waits_for_node_with_longest_log_until_removed() {
     let mut harness = restored_region(&[(5, 9), (6, 7)]);
-    harness.run(60_000, &[1, 2, 3, 4, 6]);
+    harness.run_for_ms(60_000, &[1, 2, 3, 4, 6]);
     assert!(
         initial_replica_sets(&harness)[0].is_none() && initial_replica_sets(&harness)[1].is_some(),
         "other shards wait for nobody"
     );
     harness.apply(PlacementChange::Drain { node: NodeId(5) });
-    harness.run(1_000, &[1, 2, 3, 4, 6]);
+    harness.run_for_ms(1_000, &[1, 2, 3, 4, 6]);
     assert_eq!(initial_replica_sets(&harness)[0], None, "it may yet come");
-    harness.run(200, &[1, 2, 3, 4, 5, 6]);
+    harness.run_for_ms(200, &[1, 2, 3, 4, 5, 6]);
     assert!(
         initial_replica_sets(&harness)[0].as_ref().unwrap().contains(&NodeId(5)),
         "and is welcome as it goes"
@@ -151,16 +151,16 @@ fn waits_for_longest_holder_until_removed() {
     let mut harness = restored_region(&[(5, 9), (6, 7)]);
     harness.apply(PlacementChange::Drain { node: NodeId(5) });
     harness.apply(PlacementChange::RemoveNode { node: NodeId(5) });
-    harness.run(1_000, &[1, 2, 3, 4, 6]);
+    harness.run_for_ms(1_000, &[1, 2, 3, 4, 6]);
     assert!(initial_replica_sets(&harness)[0].as_ref().unwrap().contains(&NodeId(6)));
 }
 
 #[test]
-fn waits_for_equal_holder_until_timeout() {
+fn waits_for_node_with_equal_log_until_timeout() {
     let mut harness = restored_region(&[(5, 9), (6, 9)]);
-    harness.run(9_000, &[1, 2, 3, 4, 6]);
+    harness.run_for_ms(9_000, &[1, 2, 3, 4, 6]);
     assert_eq!(initial_replica_sets(&harness)[0], None, "the node may have more than it reported");
-    harness.run(2_000, &[1, 2, 3, 4, 6]);
+    harness.run_for_ms(2_000, &[1, 2, 3, 4, 6]);
     let set = initial_replica_sets(&harness)[0].clone().unwrap();
     assert!(set.contains(&NodeId(6)) && !set.contains(&NodeId(5)), "{set:?}");
 }
@@ -168,74 +168,77 @@ fn waits_for_equal_holder_until_timeout() {
 #[test]
 fn replaces_dead_member_after_grace() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.run(DEAD_MEMBER_GRACE_MS - 1_000, &[1, 2, 4]);
-    assert_eq!(harness.row().learner, None);
-    harness.run(2_000, &[1, 2, 4]);
-    assert_eq!(harness.row().learner, Some(NodeId(4)));
-    harness.run(2_000, &[1, 2, 4]);
-    assert_eq!(harness.row().members, node_ids(&[1, 2, 3]), "not before it has caught up");
+    harness.run_for_ms(DEAD_MEMBER_GRACE_MS - 1_000, &[1, 2, 4]);
+    assert_eq!(harness.shard_row().learner, None);
+    harness.run_for_ms(2_000, &[1, 2, 4]);
+    assert_eq!(harness.shard_row().learner, Some(NodeId(4)));
+    harness.run_for_ms(2_000, &[1, 2, 4]);
+    assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3]), "not before it has caught up");
     harness.run_until_stable(&[1, 2, 4]);
     assert_eq!(
-        (harness.row().members.clone(), harness.row().previous_members.clone()),
+        (harness.shard_row().members.clone(), harness.shard_row().previous_members.clone()),
         (node_ids(&[1, 2, 4]), None)
     );
     assert_eq!(harness.epochs_begun(), 0, "each change has begun its own epoch");
 }
 
-/// A past incarnation's shard moves to the current shard's nodes, because their leader looks up producers in it
-/// locally. An unreachable member is kept, because it may have the only copy.
+/// A past incarnation's shard moves to the current shard's nodes, because the current leader reads it locally to
+/// deduplicate retries. An unreachable member is kept, because it may have the only copy.
 #[test]
 fn past_shard_follows_current_shard() {
     for unreachable in [None, Some(1)] {
         let mut harness = Harness::with_leader(5, &[1, 2, 3], 2);
-        let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
-        harness.driver = Driver::new(Config { home_origin: Some(home), ..Config::default() }, Timestamp(0));
-        let current = ShardId { origin: home, ..shard(0) };
-        harness.apply(PlacementChange::CreateShard { shard: current, members: node_ids(&[3, 4, 5]) });
+        let home_origin = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
+        harness.driver = PlacementDriver::new(
+            Config { home_origin: Some(home_origin), ..Config::default() },
+            Timestamp(0),
+        );
+        let current_shard = ShardId { origin: home_origin, ..shard(0) };
+        harness.apply(PlacementChange::CreateShard { shard: current_shard, members: node_ids(&[3, 4, 5]) });
         harness.heartbeat_all();
         let live_nodes: Vec<u32> = (1..=5).filter(|node| Some(*node) != unreachable).collect();
         harness.run_until_stable(&live_nodes);
-        let expected: &[u32] = if unreachable.is_some() { &[1, 3, 4, 5] } else { &[3, 4, 5] };
-        assert_eq!(harness.row().members, node_ids(expected), "{unreachable:?}");
+        let expected_members: &[u32] = if unreachable.is_some() { &[1, 3, 4, 5] } else { &[3, 4, 5] };
+        assert_eq!(harness.shard_row().members, node_ids(expected_members), "{unreachable:?}");
         for change in &harness.proposed_changes {
             if let PlacementChange::ChangeReplicaSet { shard: target, members, .. } = change {
                 assert!(*target == shard(0) && members.len() >= 3, "nobody goes before another has come");
             }
         }
-        harness.run(DEAD_MEMBER_GRACE_MS, &live_nodes);
+        harness.run_for_ms(DEAD_MEMBER_GRACE_MS, &live_nodes);
         harness.run_until_stable(&live_nodes);
-        assert_eq!(harness.row().members, node_ids(&[3, 4, 5]), "dead for long");
+        assert_eq!(harness.shard_row().members, node_ids(&[3, 4, 5]), "dead for long");
     }
 }
 
-/// Returns a past shard on nodes 1 to 3, led by node 2, of which node 1 held ten frames at the restore. The current
-/// shard is on `current`.
-fn past_shard_harness(nodes: u32, current: &[u32]) -> Harness {
-    past_shard_harness_with_full(nodes, current, vec![])
+/// Returns a harness with a past incarnation's shard on nodes 1 to 3, led by node 2. Node 1 had ten of its frames at
+/// the restore. The current incarnation's shard is on `current_members`.
+fn past_shard_harness(nodes: u32, current_members: &[u32]) -> Harness {
+    harness_with_full_disks(nodes, current_members, vec![])
 }
 
-fn past_shard_harness_with_full(nodes: u32, current: &[u32], disk_full_nodes: Vec<u32>) -> Harness {
+fn harness_with_full_disks(nodes: u32, current_members: &[u32], disk_full_nodes: Vec<u32>) -> Harness {
     let mut harness = Harness::with_leader(nodes, &[1, 2, 3], 2);
     harness.disk_full_nodes = disk_full_nodes;
-    let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
+    let home_origin = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
     let past_shard_holders = [(shard(0), [(NodeId(1), Seq(10))].into())].into();
-    let config = Config { home_origin: Some(home), past_shard_holders, ..Config::default() };
-    harness.driver = Driver::new(config, Timestamp(0));
+    let config = Config { home_origin: Some(home_origin), past_shard_holders, ..Config::default() };
+    harness.driver = PlacementDriver::new(config, Timestamp(0));
     harness.apply(PlacementChange::CreateShard {
-        shard: ShardId { origin: home, ..shard(0) },
-        members: node_ids(current),
+        shard: ShardId { origin: home_origin, ..shard(0) },
+        members: node_ids(current_members),
     });
     harness.heartbeat_all();
     harness
 }
 
 #[test]
-fn keeps_longest_holder_until_majority_catches_up() {
+fn keeps_replica_with_longest_log_until_majority_catches_up() {
     for (settled, durable, keeps_holder) in [(true, 9, true), (false, 10, true), (true, 10, false)] {
         let mut harness = past_shard_harness(3, &[2, 3]);
         harness.apply(PlacementChange::SetReplication { replicas: 2 });
         (harness.reports_committed, harness.reported_durable_seq) = (settled, durable);
-        harness.run(3_000, &[1, 2, 3]);
+        harness.run_for_ms(3_000, &[1, 2, 3]);
         let removed_member = harness
             .proposed_changes
             .iter()
@@ -245,72 +248,72 @@ fn keeps_longest_holder_until_majority_catches_up() {
 }
 
 #[test]
-fn removes_dead_longest_holder_only_if_drained() {
+fn removes_dead_replica_with_longest_log_only_if_drained() {
     let mut harness = past_shard_harness(4, &[2, 3, 4]);
     harness.reported_durable_seq = 9;
     harness.run_until_stable(&[2, 3, 4]);
-    harness.run(DEAD_MEMBER_GRACE_MS, &[2, 3, 4]);
+    harness.run_for_ms(DEAD_MEMBER_GRACE_MS, &[2, 3, 4]);
     harness.run_until_stable(&[2, 3, 4]);
-    assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 4]), "dead for long");
+    assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3, 4]), "dead for long");
     // Node 1 returns, is drained, and restarts during the drain.
-    harness.run(1_000, &[1, 2, 3, 4]);
+    harness.run_for_ms(1_000, &[1, 2, 3, 4]);
     harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.run_until_stable(&[2, 3, 4]);
-    assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 4]), "it may come back with what it holds");
-    harness.run(DEAD_MEMBER_GRACE_MS, &[2, 3, 4]);
+    assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3, 4]), "it may come back with what it holds");
+    harness.run_for_ms(DEAD_MEMBER_GRACE_MS, &[2, 3, 4]);
     harness.run_until_stable(&[2, 3, 4]);
-    assert_eq!(harness.row().members, node_ids(&[2, 3, 4]), "it is drained, and dead for long");
+    assert_eq!(harness.shard_row().members, node_ids(&[2, 3, 4]), "it is drained, and dead for long");
 }
 
 #[test]
 fn past_shard_removes_draining_member_first() {
     let mut harness = past_shard_harness(4, &[2, 3, 4]);
     harness.run_until_stable(&[1, 2, 3, 4]);
-    assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 4]));
+    assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3, 4]));
     // Remove node 4 from the current shard's replica set.
-    let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
-    let current = ShardId { origin: home, ..shard(0) };
-    let (version, members) = (harness.state.shard(current).unwrap().version, node_ids(&[2, 3]));
+    let home_origin = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
+    let current = ShardId { origin: home_origin, ..shard(0) };
+    let (version, members) = (harness.placement.shard(current).unwrap().version, node_ids(&[2, 3]));
     harness.apply(PlacementChange::ChangeReplicaSet { shard: current, version, members });
     harness.reported_durable_seq = 10;
     harness.apply(PlacementChange::Drain { node: NodeId(4) });
     harness.run_until_stable(&[1, 2, 3, 4]);
-    assert_eq!(harness.row().members, node_ids(&[1, 2, 3]));
+    assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3]));
 }
 
 #[test]
 fn places_past_shard_elsewhere_while_nodes_are_full() {
-    let mut harness = past_shard_harness_with_full(5, &[2, 3, 4], vec![4]);
+    let mut harness = harness_with_full_disks(5, &[2, 3, 4], vec![4]);
     harness.reported_durable_seq = 10;
     let all_nodes = [1, 2, 3, 4, 5];
     harness.run_until_stable(&all_nodes);
-    assert_eq!(harness.row().members, node_ids(&[1, 2, 3]), "it lacks nobody");
+    assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3]), "it lacks nobody");
     harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.run_until_stable(&all_nodes);
-    assert_eq!(harness.row().members, node_ids(&[2, 3, 5]));
+    assert_eq!(harness.shard_row().members, node_ids(&[2, 3, 5]));
     harness.disk_full_nodes = vec![];
     harness.run_until_stable(&all_nodes);
-    assert_eq!(harness.row().members, node_ids(&[2, 3, 4]));
+    assert_eq!(harness.shard_row().members, node_ids(&[2, 3, 4]));
 }
 
-/// Node 1 is long dead but cannot be removed, because it holds more than a majority has. Node 4, which should get a
-/// replica, is full.
+/// Node 1 is long dead but cannot be removed, because it has frames that a majority lacks. Node 4, which should get a
+/// replica, has a full disk.
 #[test]
 fn unremovable_member_causes_no_repeated_set_changes() {
     for is_drained in [false, true] {
-        let mut harness = past_shard_harness_with_full(5, &[2, 3, 4], vec![4]);
+        let mut harness = harness_with_full_disks(5, &[2, 3, 4], vec![4]);
         harness.reported_durable_seq = 9;
         if is_drained {
             harness.apply(PlacementChange::Drain { node: NodeId(1) });
-            harness.run(10_000, &[2, 3, 4, 5]);
+            harness.run_for_ms(10_000, &[2, 3, 4, 5]);
         } else {
-            harness.run(DEAD_MEMBER_GRACE_MS, &[2, 3, 4, 5]);
+            harness.run_for_ms(DEAD_MEMBER_GRACE_MS, &[2, 3, 4, 5]);
         }
         harness.run_until_stable(&[2, 3, 4, 5]);
-        assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 5]), "drained: {is_drained}");
-        let proposed = harness.proposed_changes.len();
+        assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3, 5]), "drained: {is_drained}");
+        let proposal_count = harness.proposed_changes.len();
         harness.run_until_stable(&[2, 3, 4, 5]);
-        assert_eq!(harness.proposed_changes.len(), proposed, "drained: {is_drained}");
+        assert_eq!(harness.proposed_changes.len(), proposal_count, "drained: {is_drained}");
     }
 }
 
@@ -319,7 +322,10 @@ fn cancels_move_of_past_shard() {
     let mut harness = past_shard_harness(4, &[1, 2, 3]);
     harness.apply(PlacementChange::Move { shard: shard(0), from: NodeId(1), to: NodeId(4) });
     harness.run_until_stable(&[1, 2, 3, 4]);
-    assert_eq!((harness.row().members.clone(), harness.row().pending_move), (node_ids(&[1, 2, 3]), None));
+    assert_eq!(
+        (harness.shard_row().members.clone(), harness.shard_row().pending_move),
+        (node_ids(&[1, 2, 3]), None)
+    );
 }
 
 #[test]
@@ -327,7 +333,7 @@ fn past_shard_leaves_node_after_current_shard() {
     let mut harness = past_shard_harness(4, &[1, 2, 3]);
     harness.reported_durable_seq = 10;
     harness.apply(PlacementChange::Drain { node: NodeId(1) });
-    harness.run(5_000, &[1, 2, 3, 4]);
+    harness.run_for_ms(5_000, &[1, 2, 3, 4]);
     let changes_past_shard = |change: &&PlacementChange| matches!(change, PlacementChange::SetLearner { shard: target, .. } | PlacementChange::ChangeReplicaSet { shard: target, .. } if *target == shard(0));
     assert_eq!(harness.proposed_changes.iter().find(changes_past_shard), None, "it would have to come back");
 }
@@ -335,10 +341,13 @@ fn past_shard_leaves_node_after_current_shard() {
 #[test]
 fn keeps_member_that_returns_in_time() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.run(DEAD_MEMBER_GRACE_MS + 1_000, &[1, 2, 4]);
-    assert_eq!(harness.row().learner, Some(NodeId(4)));
-    harness.run(500, &[1, 2, 3, 4]);
-    assert_eq!((harness.row().learner, harness.row().members.clone()), (None, node_ids(&[1, 2, 3])));
+    harness.run_for_ms(DEAD_MEMBER_GRACE_MS + 1_000, &[1, 2, 4]);
+    assert_eq!(harness.shard_row().learner, Some(NodeId(4)));
+    harness.run_for_ms(500, &[1, 2, 3, 4]);
+    assert_eq!(
+        (harness.shard_row().learner, harness.shard_row().members.clone()),
+        (None, node_ids(&[1, 2, 3]))
+    );
 }
 
 #[test]
@@ -346,8 +355,8 @@ fn no_learner_on_a_full_or_draining_node() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
     harness.disk_full_nodes = vec![4];
     harness.apply(PlacementChange::Drain { node: NodeId(5) });
-    harness.run(DEAD_MEMBER_GRACE_MS + 1_000, &[1, 2, 4, 5]);
-    assert_eq!(harness.row().learner, None);
+    harness.run_for_ms(DEAD_MEMBER_GRACE_MS + 1_000, &[1, 2, 4, 5]);
+    assert_eq!(harness.shard_row().learner, None);
 }
 
 #[test]
@@ -355,7 +364,7 @@ fn replaces_draining_member_immediately() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.run_until_stable(&[1, 2, 3, 4]);
-    assert_eq!(harness.row().members, node_ids(&[2, 3, 4]));
+    assert_eq!(harness.shard_row().members, node_ids(&[2, 3, 4]));
     harness.apply(PlacementChange::RemoveNode { node: NodeId(1) });
 }
 
@@ -363,7 +372,7 @@ fn replaces_draining_member_immediately() {
 fn adds_replicas_to_undersized_replica_set() {
     let mut harness = Harness::with_leader(3, &[1], 1);
     harness.run_until_stable(&[1, 2, 3]);
-    assert_eq!(harness.row().members, node_ids(&[1, 2, 3]));
+    assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3]));
 }
 
 #[test]
@@ -371,7 +380,10 @@ fn executes_operator_move() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
     harness.apply(PlacementChange::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
     harness.run_until_stable(&[1, 2, 3, 4, 5]);
-    assert_eq!((harness.row().members.clone(), harness.row().pending_move), (node_ids(&[2, 3, 5]), None));
+    assert_eq!(
+        (harness.shard_row().members.clone(), harness.shard_row().pending_move),
+        (node_ids(&[2, 3, 5]), None)
+    );
 }
 
 #[test]
@@ -380,23 +392,26 @@ fn cancels_move_to_draining_node() {
     harness.apply(PlacementChange::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
     harness.apply(PlacementChange::Drain { node: NodeId(5) });
     harness.run_until_stable(&[1, 2, 3, 4, 5]);
-    assert_eq!((harness.row().members.clone(), harness.row().pending_move), (node_ids(&[1, 2, 3]), None));
+    assert_eq!(
+        (harness.shard_row().members.clone(), harness.shard_row().pending_move),
+        (node_ids(&[1, 2, 3]), None)
+    );
 }
 
 #[test]
 fn new_set_needs_live_majority() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.apply(PlacementChange::Drain { node: NodeId(2) });
-    harness.run(3_000, &[1, 2, 4]);
-    assert_eq!(harness.row().learner, Some(NodeId(4)));
+    harness.run_for_ms(3_000, &[1, 2, 4]);
+    assert_eq!(harness.shard_row().learner, Some(NodeId(4)));
     // Node 4 joins and then dies. Without node 2, only node 1 of {1, 3, 4} would be live.
     (harness.caught_up_learner, harness.reports_committed) = (Some(4), false);
-    harness.run(100, &[1, 2, 4]);
+    harness.run_for_ms(100, &[1, 2, 4]);
     harness.promise_all(&[1, 2, 4]);
-    harness.run(2_000, &[1, 2]);
+    harness.run_for_ms(2_000, &[1, 2]);
     harness.reports_committed = true;
     harness.run_until_stable(&[1, 2]);
-    assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 4]));
+    assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3, 4]));
 }
 
 #[test]
@@ -409,8 +424,9 @@ fn limits_concurrent_set_changes() {
         harness.apply(PlacementChange::Elect { shard: shard(no), epoch: LeaderEpoch(1), node, boot });
     }
     harness.apply(PlacementChange::Drain { node: NodeId(3) });
-    harness.run(3_000, &[1, 2, 3, 4]);
-    let changing_shards = harness.state.shards().filter(|(_, row)| row.learner.is_some()).count();
+    harness.run_for_ms(3_000, &[1, 2, 3, 4]);
+    let changing_shards =
+        harness.placement.shards().filter(|(_, shard_row)| shard_row.learner.is_some()).count();
     assert_eq!(changing_shards, 8);
 }
 
@@ -421,9 +437,9 @@ fn sets_follow_replication_factor() {
     for replicas in [5, 3, 1, 3] {
         harness.apply(PlacementChange::SetReplication { replicas });
         harness.run_until_stable(&all_nodes);
-        let row = harness.row();
+        let shard_row = harness.shard_row();
         assert_eq!(
-            (row.members.len(), row.previous_members.clone(), row.learner),
+            (shard_row.members.len(), shard_row.previous_members.clone(), shard_row.learner),
             (usize::from(replicas), None, None)
         );
     }

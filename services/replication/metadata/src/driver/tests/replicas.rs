@@ -60,7 +60,7 @@ impl SimCluster {
                 })
             })
             .collect();
-        let heartbeat = Heartbeat { node: id, boot: Boot(node.boot), disk_full: false, led_shards };
+        let heartbeat = Heartbeat { node: id, boot: Boot(node.boot_number), disk_full: false, led_shards };
         for (driver_id, driver_node) in self
             .drivers
             .iter()
@@ -103,23 +103,23 @@ impl SimCluster {
         if !node.is_up {
             return;
         }
-        let boot = node.boot;
+        let boot = node.boot_number;
         match message {
             Message::Fence(driver_id, epochs) => {
                 let mut responses = Vec::new();
                 for (shard, epoch) in epochs {
                     let replica = node.replicas.entry(shard).or_default();
                     let outcome = if epoch.0 < replica.promised_epoch {
-                        FenceOutcome::Rejected { promised: LeaderEpoch(replica.promised_epoch) }
+                        FenceOutcome::Rejected { promised_epoch: LeaderEpoch(replica.promised_epoch) }
                     } else {
                         if epoch.0 > replica.promised_epoch {
                             replica.leader_epoch = None;
                         }
                         replica.promised_epoch = epoch.0;
                         let end = log_end(replica.log.last().copied().unwrap_or(0), replica.log.len() as u64);
-                        let unsure_from =
+                        let damaged_from_seq =
                             replica.undamaged_log.as_ref().map(|_| Seq(replica.log.len() as u64 + 1));
-                        FenceOutcome::Promised { end, unsure_from }
+                        FenceOutcome::Promised { log_end: end, damaged_from_seq }
                     };
                     responses.push(FenceResponse { shard, epoch, outcome });
                 }
@@ -167,8 +167,8 @@ impl SimCluster {
             Message::Ack { shard, epoch, len } => {
                 let replica = node.replicas.entry(shard).or_default();
                 if replica.leader_epoch == Some(epoch) {
-                    let acked = replica.acked_lens.entry(from).or_default();
-                    *acked = len.max(*acked);
+                    let acked_len = replica.acked_lens.entry(from).or_default();
+                    *acked_len = len.max(*acked_len);
                     self.advance_commit(to, shard);
                 }
             }
@@ -190,17 +190,17 @@ impl SimCluster {
             return;
         }
         replica.committed_len = majority_len;
-        let history = self.committed_logs.entry(shard).or_default();
-        let prefix = &replica.log[..majority_len];
-        let common_len = history.len().min(prefix.len());
+        let committed_log = self.committed_logs.entry(shard).or_default();
+        let majority_prefix = &replica.log[..majority_len];
+        let common_len = committed_log.len().min(majority_prefix.len());
         assert_eq!(
-            history[..common_len],
-            prefix[..common_len],
+            committed_log[..common_len],
+            majority_prefix[..common_len],
             "two histories of {shard} at {}",
             self.now_ms
         );
-        if prefix.len() > history.len() {
-            *history = prefix.to_vec();
+        if majority_prefix.len() > committed_log.len() {
+            *committed_log = majority_prefix.to_vec();
         }
     }
 }

@@ -13,7 +13,7 @@ pub(super) const STEP_MS: u64 = 10;
 
 #[derive(Clone, Debug)]
 pub(super) struct Node {
-    pub boot: u64,
+    pub boot_number: u64,
     pub is_up: bool,
     pub replicas: BTreeMap<ShardId, Replica>,
 }
@@ -23,15 +23,16 @@ struct Envelope {
     deliver_at_ms: u64,
     from: NodeId,
     to: NodeId,
-    /// The receiver's boot at send time. Logs are streamed over a connection, which a restart breaks.
+    /// The receiver's boot number when the message was sent. Log messages are lost if the receiver restarts, because
+    /// that breaks their connection.
     receiver_boot: u64,
     message: Message,
 }
 
 /// A driver and its view of the placement state. A deposed driver's view lags behind.
 pub(super) struct DriverInstance {
-    pub driver: Driver,
-    view: Placement,
+    pub driver: PlacementDriver,
+    placement_view: Placement,
     pub node: NodeId,
     is_deposed: bool,
 }
@@ -40,7 +41,7 @@ pub(super) struct SimCluster {
     pub rng: Rng,
     pub now_ms: u64,
     pub config: Config,
-    pub state: Placement,
+    pub placement: Placement,
     pub nodes: BTreeMap<NodeId, Node>,
     pub drivers: BTreeMap<usize, DriverInstance>,
     next_driver_id: usize,
@@ -61,13 +62,13 @@ pub(super) struct SimCluster {
 impl SimCluster {
     pub fn new(seed: u64, nodes: u32, shards: u16) -> Self {
         let mut rng = Rng::seed_from_u64(seed);
-        let mut state = bootstrapped_region(nodes);
+        let mut placement = bootstrapped_region(nodes);
         for no in 0..shards {
             let first_member = rng.random_range(0..nodes);
             let members = (0..nodes.min(3)).map(|i| NodeId((first_member + i) % nodes + 1)).collect();
-            state.apply_change(PlacementChange::CreateShard { shard: shard(no), members }).unwrap();
+            placement.apply_change(PlacementChange::CreateShard { shard: shard(no), members }).unwrap();
         }
-        let node = Node { boot: 1, is_up: true, replicas: BTreeMap::new() };
+        let node = Node { boot_number: 1, is_up: true, replicas: BTreeMap::new() };
         Self {
             rng,
             now_ms: 0,
@@ -76,7 +77,7 @@ impl SimCluster {
                 dead_learner_grace: Duration::from_millis(1_500),
                 ..Config::default()
             },
-            state,
+            placement,
             nodes: (1..=nodes).map(|id| (NodeId(id), node.clone())).collect(),
             drivers: BTreeMap::new(),
             next_driver_id: 0,
@@ -108,10 +109,15 @@ impl SimCluster {
         } else {
             running_nodes[self.rng.random_range(0..running_nodes.len())]
         };
-        let driver = Driver::new(self.config.clone(), Timestamp(self.now_ms));
+        let driver = PlacementDriver::new(self.config.clone(), Timestamp(self.now_ms));
         self.drivers.insert(
             self.next_driver_id,
-            DriverInstance { driver, view: self.state.clone(), node: driver_node, is_deposed: false },
+            DriverInstance {
+                driver,
+                placement_view: self.placement.clone(),
+                node: driver_node,
+                is_deposed: false,
+            },
         );
         self.next_driver_id += 1;
     }
@@ -131,7 +137,7 @@ impl SimCluster {
         let node = self.nodes.get_mut(&id).unwrap();
         if !node.is_up {
             node.is_up = true;
-            node.boot += 1;
+            node.boot_number += 1;
             for replica in
                 node.replicas.values_mut().filter(|replica| damage_logs && replica.undamaged_log.is_none())
             {
@@ -162,7 +168,7 @@ impl SimCluster {
         };
         for _ in 0..delivery_count {
             let deliver_at_ms = self.now_ms + STEP_MS + self.rng.random_range(0..=self.max_delay_ms);
-            let receiver_boot = self.nodes[&to].boot;
+            let receiver_boot = self.nodes[&to].boot_number;
             self.in_flight.push(Envelope {
                 deliver_at_ms,
                 from,
@@ -181,15 +187,15 @@ impl SimCluster {
             .partition(|envelope| envelope.deliver_at_ms <= self.now_ms);
         self.in_flight = not_yet_due;
         for Envelope { from, to, receiver_boot, message, .. } in due {
-            let streamed = matches!(message, Message::Append { .. } | Message::Ack { .. });
-            if !streamed || receiver_boot == self.nodes[&to].boot {
+            let needs_connection = matches!(message, Message::Append { .. } | Message::Ack { .. });
+            if !needs_connection || receiver_boot == self.nodes[&to].boot_number {
                 self.deliver(from, to, message);
             }
         }
         for driver_id in self.drivers.keys().copied().collect::<Vec<_>>() {
-            let catches_up = self.drivers[&driver_id].is_deposed && self.rng.random_ratio(1, 40);
-            if catches_up {
-                self.drivers.get_mut(&driver_id).unwrap().view = self.state.clone();
+            let should_refresh_view = self.drivers[&driver_id].is_deposed && self.rng.random_ratio(1, 40);
+            if should_refresh_view {
+                self.drivers.get_mut(&driver_id).unwrap().placement_view = self.placement.clone();
             }
             if self.now_ms.is_multiple_of(20) {
                 self.step_driver(driver_id, Input::Tick);
@@ -215,9 +221,9 @@ impl SimCluster {
         let mut effects = Vec::new();
         let Some(instance) = self.drivers.get_mut(&driver_id) else { return };
         if !instance.is_deposed {
-            instance.view.clone_from(&self.state);
+            instance.placement_view.clone_from(&self.placement);
         }
-        instance.driver.step(&instance.view, input, Timestamp(self.now_ms), &mut effects);
+        instance.driver.step(&instance.placement_view, input, Timestamp(self.now_ms), &mut effects);
         let driver_node = instance.node;
         for effect in effects {
             match effect {
@@ -237,10 +243,10 @@ impl SimCluster {
         let first_new_index = self.in_flight.len();
         self.send(driver_node, driver_node, Message::Propose(driver_id, changes));
         if self.drivers.get(&driver_id).is_some_and(|driver_id| driver_id.is_deposed) {
-            let extra_delay = self.rng.random_range(0..800);
+            let extra_delay_ms = self.rng.random_range(0..800);
             self.in_flight[first_new_index..]
                 .iter_mut()
-                .for_each(|envelope| envelope.deliver_at_ms += extra_delay);
+                .for_each(|envelope| envelope.deliver_at_ms += extra_delay_ms);
         }
     }
 
@@ -250,7 +256,7 @@ impl SimCluster {
             return self.step_driver(driver_id, Input::ProposalFailed);
         }
         for change in changes {
-            if self.state.apply_change(change.clone()).is_err() {
+            if self.placement.apply_change(change.clone()).is_err() {
                 continue;
             }
             match change {
@@ -271,24 +277,29 @@ impl SimCluster {
         let first_elected = *self.elected_leaders.entry((shard, epoch.0)).or_insert((node, boot));
         assert_eq!(first_elected, (node, boot), "two elected for {shard} in epoch {epoch}");
         self.election_count += 1;
-        if self.nodes[&node].boot != boot.0 {
+        if self.nodes[&node].boot_number != boot.0 {
             return; // Skip the log check, because the elected node has restarted since it was fenced.
         }
         let log =
             self.nodes[&node].replicas.get(&shard).map(|replica| replica.log.clone()).unwrap_or_default();
-        let committed = self.committed_logs.get(&shard).cloned().unwrap_or_default();
-        assert!(log.starts_with(&committed), "{node} leads {shard} in {epoch} and lacks what was committed");
+        let committed_log = self.committed_logs.get(&shard).cloned().unwrap_or_default();
+        assert!(
+            log.starts_with(&committed_log),
+            "{node} leads {shard} in {epoch} and lacks what was committed"
+        );
     }
 
     /// Checks that every shard has a leader that is leading and has committed in its epoch.
     pub fn check_leaders(&self) -> Result<(), String> {
-        for (shard, row) in self.state.shards() {
+        for (shard, row) in self.placement.shards() {
             let leader = row.leader().ok_or_else(|| format!("{shard} has no leader: {row:?}"))?;
             let replica = self.nodes[&leader.node].replicas.get(&shard);
             let replica = replica.ok_or_else(|| format!("{shard}: the leader has no replica"))?;
-            let last_committed =
-                replica.committed_len.checked_sub(1).map(|last_committed| replica.log[last_committed]);
-            if replica.leader_epoch != Some(leader.epoch.0) || last_committed != Some(leader.epoch.0) {
+            let last_committed_epoch = replica
+                .committed_len
+                .checked_sub(1)
+                .map(|last_committed_epoch| replica.log[last_committed_epoch]);
+            if replica.leader_epoch != Some(leader.epoch.0) || last_committed_epoch != Some(leader.epoch.0) {
                 return Err(format!("{shard} is not led as elected: {row:?}, {replica:?}"));
             }
         }

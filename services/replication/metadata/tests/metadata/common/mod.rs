@@ -84,9 +84,9 @@ pub struct TestNetwork {
 
 impl TestNetwork {
     pub fn cut_links(&self, a: u32, b: u32) {
-        let mut cut = self.cut_links.lock().unwrap();
-        cut.insert((NodeId(a), NodeId(b)));
-        cut.insert((NodeId(b), NodeId(a)));
+        let mut cut_links = self.cut_links.lock().unwrap();
+        cut_links.insert((NodeId(a), NodeId(b)));
+        cut_links.insert((NodeId(b), NodeId(a)));
     }
 
     pub fn heal(&self) {
@@ -137,7 +137,8 @@ pub struct TestNode {
     pub config: Config,
     net: Arc<TestNetwork>,
     _dir: TempDir,
-    /// Bound but not listening, so that no other socket is assigned the port while the node is down.
+    /// Reserves the node's port: the socket is bound but not listening, so the port is not reassigned while the node is
+    /// down.
     _port: TcpSocket,
     running: Option<RunningNode>,
 }
@@ -296,13 +297,13 @@ pub async fn wait_for_leader(nodes: &[TestNode]) -> usize {
 
 /// Waits until all running nodes have the same state, and returns it.
 pub async fn wait_for_convergence(nodes: &[TestNode]) -> Arc<Catalog> {
-    let states = || -> Vec<Arc<Catalog>> {
+    let catalog_states = || -> Vec<Arc<Catalog>> {
         nodes.iter().filter(|node| node.is_up()).map(|node| node.handle().state()).collect()
     };
     wait_until("all have the same state", || {
-        let states = states();
-        states.windows(2).all(|pair| pair[0].to_bytes() == pair[1].to_bytes())
+        let catalog_states = catalog_states();
+        catalog_states.windows(2).all(|pair| pair[0].to_bytes() == pair[1].to_bytes())
     })
     .await;
-    states().remove(0)
+    catalog_states().remove(0)
 }

@@ -1,7 +1,8 @@
-//! Fails a publisher over to another region, which cannot tell what the first one has stored.
+//! Moves a publisher to another region when its current region fails.
 //!
-//! Events that no attempt can have stored continue in order in the new region. Events that may be stored are resent
-//! only if the caller accepts duplicates, and otherwise fail with an unknown outcome.
+//! The new region cannot deduplicate against the old one. Events that are certainly not stored are sent to the new
+//! region in order. Events that may be stored are resent only if the caller accepts duplicates, and otherwise fail with
+//! an unknown outcome.
 
 use std::time::Instant;
 
@@ -12,7 +13,7 @@ use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 use super::super::error::{PublishError, Stored};
 use super::super::partition::{DroppedBatch, Partition};
 use super::super::receipt::Waiters;
-use super::Core;
+use super::PublisherCore;
 
 /// The errors of a region that has no majority or no leader yet.
 const OUT_OF_SERVICE_REASONS: [Reason; 4] =
@@ -48,14 +49,14 @@ impl RegionHealth {
     }
 }
 
-impl<W: Waiters> Core<W> {
+impl<W: Waiters> PublisherCore<W> {
     /// Returns when the current region last processed a batch, or `None` if no events are pending.
     pub(crate) fn unserved_since(&self) -> Option<Instant> {
         (self.pending_events > 0 && self.fatal_error.is_none()).then_some(self.region_health.last_served_at)
     }
 
-    /// Whether the region has reported that it cannot process batches. Silence does not count, because the region may
-    /// be waiting for other regions to store an event.
+    /// Whether the region has reported that it cannot process batches. A missing response does not count, because the
+    /// region may be waiting for other regions to store an event.
     pub(crate) fn is_out_of_service(&self) -> bool {
         self.region_health.is_out_of_service
     }
@@ -90,7 +91,7 @@ impl<W: Waiters> Core<W> {
         for DroppedBatch { waiters, event_count, .. } in possibly_stored_batches {
             self.record_outcome(waiters, event_count, Err(error.clone()));
         }
-        // Rebatch all other events under a new session, as after a partition increase.
+        // Put the events that did not fail into new batches, under a new producer session.
         (self.session, self.is_repartitioning, self.stream_missing_since) = (None, true, None);
         self.rebatch(now);
         self.node_errors.clear();

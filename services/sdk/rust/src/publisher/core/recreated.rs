@@ -13,7 +13,7 @@ use meridian_wire::{ApiError, Reason};
 use super::super::error::{PublishError, Stored};
 use super::super::partition::{DroppedBatch, Partition, stored_after_attempts};
 use super::super::receipt::Waiters;
-use super::Core;
+use super::PublisherCore;
 
 /// A stream that was created under the name of the publisher's deleted stream.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(super) struct RecreatedStream {
     error: ApiError,
 }
 
-impl<W: Waiters> Core<W> {
+impl<W: Waiters> PublisherCore<W> {
     /// The stream that events are published to.
     pub(crate) fn stream_id(&self) -> StreamId {
         self.settings.stream_id
@@ -74,22 +74,22 @@ impl<W: Waiters> Core<W> {
         self.needs_wake = true;
     }
 
-    /// Fails the batches that may be in the deleted stream, and the later ones of their partitions.
+    /// Fails each batch that may be stored in the deleted stream, and all later batches of the same partition.
     pub(super) fn fail_possibly_stored(&mut self, now: Instant, recreated: &RecreatedStream) {
         for index in 0..self.partitions.len() {
             if self.partitions[index].mark_all_not_stored() {
                 continue;
             }
-            let rejection = |stored| PublishError::Refused { error: recreated.error.clone(), stored };
-            let earlier = Arc::new(rejection(Stored::Unknown));
+            let rejection_error = |stored| PublishError::Refused { error: recreated.error.clone(), stored };
+            let earlier_error = Arc::new(rejection_error(Stored::Unknown));
             let dropped_batches = self.partitions[index].drop_all(now);
             for (position, DroppedBatch { waiters, event_count, attempts }) in
                 dropped_batches.into_iter().enumerate()
             {
                 let stored = stored_after_attempts(attempts);
                 let error = match position {
-                    0 => rejection(stored),
-                    _ => PublishError::Abandoned { earlier: Arc::clone(&earlier), stored },
+                    0 => rejection_error(stored),
+                    _ => PublishError::Abandoned { earlier: Arc::clone(&earlier_error), stored },
                 };
                 self.record_outcome(waiters, event_count, Err(error));
             }

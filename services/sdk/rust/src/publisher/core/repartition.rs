@@ -12,11 +12,11 @@ use meridian_wire::Reason;
 use meridian_wire::v1::PublishBatchesResponse;
 use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 
-use super::Core;
+use super::PublisherCore;
 use crate::publisher::partition::{Partition, ReclaimedBatch};
 use crate::publisher::receipt::Waiters;
 
-impl<W: Waiters> Core<W> {
+impl<W: Waiters> PublisherCore<W> {
     /// Returns the number of partitions that events can be sent to.
     pub(crate) fn partitions(&self) -> u32 {
         self.partitions.len() as u32
@@ -27,7 +27,8 @@ impl<W: Waiters> Core<W> {
         self.settings.max_event_bytes
     }
 
-    /// Handles a reported partition count. A count that is not higher is ignored, since the node may lag.
+    /// Handles a partition count that a node reported. Only an increase is applied, because the node may be out of
+    /// date.
     pub(crate) fn on_partition_count(&mut self, now: Instant, count: u32) {
         if count <= self.partitions()
             || count > PARTITIONS
@@ -44,12 +45,12 @@ impl<W: Waiters> Core<W> {
         self.rebatch(now);
     }
 
-    pub(super) fn add_partitions(&mut self, now: Instant, count: u32) {
+    pub(super) fn add_partitions(&mut self, now: Instant, partition_count: u32) {
         let settings = &self.settings;
         let new_partition =
             || Partition::new(settings.codec, settings.max_batch_bytes, settings.max_event_bytes, now);
-        let count = self.partitions.len().max(count as usize);
-        self.partitions.resize_with(count, new_partition);
+        let partition_count = self.partitions.len().max(partition_count as usize);
+        self.partitions.resize_with(partition_count, new_partition);
     }
 
     /// Moves all unsent events to their new partitions, once no request is in flight.
@@ -74,7 +75,7 @@ impl<W: Waiters> Core<W> {
         let batches: Vec<_> = self.partitions.iter_mut().enumerate().flat_map(reclaim_batches).collect();
         self.partitions.truncate(count);
         self.sticky_partition %= count;
-        for (index, ReclaimedBatch { batch, keyed_runs, waiters }) in batches {
+        for (index, ReclaimedBatch { batch, keyed_event_ranges, waiters }) in batches {
             let events = match decode(batch, &Limits::STORED) {
                 Ok(events) => events,
                 // The batch was built locally within these limits.
@@ -82,16 +83,18 @@ impl<W: Waiters> Core<W> {
             };
             let mut tickets = Vec::with_capacity(events.len());
             for (position, (Record { event, .. }, waiter)) in (0..).zip(events.zip(waiters.entries(now))) {
-                let by_key = keyed_runs.contains(position);
+                let is_partitioned_by_key = keyed_event_ranges.contains(position);
                 let target_partition = match &event.key {
-                    Some(key) if by_key => partition_for_key(key, self.settings.partitions).0 as usize,
+                    Some(key) if is_partitioned_by_key => {
+                        partition_for_key(key, self.settings.partitions).0 as usize
+                    }
                     _ => index,
                 };
                 let Some(partition) = self.partitions.get_mut(target_partition) else {
                     tickets.push(self.fail_event(waiter, recreated.as_ref()));
                     continue;
                 };
-                match partition.push(&event, by_key, waiter, &mut self.buffer_pool) {
+                match partition.push(&event, is_partitioned_by_key, waiter, &mut self.buffer_pool) {
                     Ok(ticket) => tickets.push(ticket),
                     Err(error) => unreachable!("an event from a valid batch must fit a new one: {error}"),
                 }

@@ -62,9 +62,9 @@ impl History {
     /// Records an action, unless the member was killed.
     pub fn record(&self, member: &str, action: Action, delivered_event: &DeliveredEvent) {
         let mut entries = self.entries.lock();
-        let is_dead =
+        let is_kill_of_member =
             |entry: &Entry| matches!(entry, Entry::Killed(killed_member) if killed_member == member);
-        if !entries.iter().any(is_dead) {
+        if !entries.iter().any(is_kill_of_member) {
             entries.push(Entry::Action(member.to_owned(), action, delivered_event.clone()));
         }
         drop(entries);
@@ -115,10 +115,10 @@ impl History {
                 delivered_event.lane,
                 previous_max_offset.unwrap_or_default().max(delivered_event.offset),
             );
-            let is_first = handled.insert(delivered_event.number);
+            let is_first_delivery = handled.insert(delivered_event.number);
             if scenario.expect.repeats == Some(false) {
                 assert!(
-                    is_first && !delivered_event.may_be_repeated,
+                    is_first_delivery && !delivered_event.may_be_repeated,
                     "{member} handled {delivered_event:?} again"
                 );
             }

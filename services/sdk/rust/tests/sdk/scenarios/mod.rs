@@ -94,8 +94,8 @@ impl ScenarioRunner {
                 retry_after_ms: queue.retry_after_ms,
                 delay_ms: queue.delay_ms,
             };
-            let created = client.admin().put_queue(name, GROUP_NAME, settings, StartFrom::Start).await;
-            assert!(created.unwrap().1, "it is new");
+            let create_result = client.admin().put_queue(name, GROUP_NAME, settings, StartFrom::Start).await;
+            assert!(create_result.unwrap().1, "it is new");
         }
         Self {
             client: client.clone(),
@@ -122,9 +122,9 @@ impl ScenarioRunner {
                     assert!(self.members.insert(join.clone(), member).is_none(), "{join} is there");
                 }
                 Step::Handle { handle, by } => {
-                    let count = self.history.finished_count(by) + handle;
+                    let target_count = self.history.finished_count(by) + handle;
                     self.members[by].permits.add_permits(*handle);
-                    self.history.wait_until(|history| history.finished_count(by) >= count).await;
+                    self.history.wait_until(|history| history.finished_count(by) >= target_count).await;
                 }
                 Step::Leave { leave } => {
                     let member = self.members.remove(leave).expect("the member has joined");
@@ -163,11 +163,11 @@ impl ScenarioRunner {
             let event = Event::new(number.to_string());
             let event = match keys {
                 Some(keys) => {
-                    let key = number % keys;
-                    if let Some(previous_event) = self.last_event_by_key.insert(key, number) {
+                    let key_number = number % keys;
+                    if let Some(previous_event) = self.last_event_by_key.insert(key_number, number) {
                         self.next_with_same_key.insert(previous_event, number);
                     }
-                    event.with_key(format!("k{key}"))
+                    event.with_key(format!("k{key_number}"))
                 }
                 None => {
                     let partition = number % u64::from(self.scenario.partitions);

@@ -59,14 +59,14 @@ pub struct Expectation {
 pub fn load_all() -> BTreeMap<String, Scenario> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scenarios");
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let read = |file: std::path::PathBuf| {
+    let read_scenario = |file: std::path::PathBuf| {
         let name = file.file_stem()?.to_str()?.to_owned();
         let scenario = serde_json::from_slice(&std::fs::read(&file).unwrap());
         Some((name, scenario.unwrap_or_else(|error| panic!("{}: {error}", file.display()))))
     };
     let scenarios: BTreeMap<String, Scenario> = files
         .filter(|file| file.extension().is_some_and(|extension| extension == "json"))
-        .filter_map(read)
+        .filter_map(read_scenario)
         .collect();
     assert!(!scenarios.is_empty(), "there are no scenarios");
     scenarios

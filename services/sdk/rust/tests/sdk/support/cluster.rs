@@ -47,13 +47,13 @@ impl ClusterService for Node {
             return Err(Status::unimplemented(""));
         }
         let all_nodes = control.placement.endpoints.keys().copied().collect();
-        let members = |shard: u16| control.placement.members.get(&shard).unwrap_or(&all_nodes);
+        let replicas_of = |shard: u16| control.placement.members.get(&shard).unwrap_or(&all_nodes);
         let shards = control.placement.leaders.iter().map(|(&number, &(epoch, leader))| v1::Shard {
             origin: Some(v1::Origin { region: 1, incarnation: 1 }),
             number: number.into(),
             epoch,
             leader,
-            members: members(number).iter().copied().collect(),
+            members: replicas_of(number).iter().copied().collect(),
             version: 1,
             role: if leader == Some(self.id) { Role::Leader } else { Role::Follower }.into(),
             appended: 7,
@@ -111,7 +111,7 @@ impl ClusterService for Node {
     ) -> Result<Response<v1::MoveShardResponse>, Status> {
         let v1::MoveShardRequest { origin, number, from, to } = request.into_inner();
         let origin = origin.map(|origin| (origin.region, origin.incarnation));
-        let text = format!("move {origin:?}/{number} {from} to {to}");
+        let log_entry = format!("move {origin:?}/{number} {from} to {to}");
         let placement = &mut self.control.lock().placement;
         if let Some(members) = u16::try_from(number).ok().and_then(|shard| placement.members.get_mut(&shard))
         {
@@ -121,7 +121,7 @@ impl ClusterService for Node {
             }
             members.insert(to);
         }
-        placement.admin_requests.push(text);
+        placement.admin_requests.push(log_entry);
         Ok(Response::new(v1::MoveShardResponse {}))
     }
 
@@ -233,12 +233,12 @@ impl ClusterService for Node {
             |settings: &v1::StreamSettings| settings.retention_ms.is_some_and(|ms| ms <= HOUR_MS);
         let lanes = lanes.iter().filter(|(_, batches)| !batches.is_empty());
         let lanes = lanes.map(|(&(partition, origin), batches)| {
-            let end = end_offset(batches);
-            let all_or_none = |drops_all: bool| if drops_all { end } else { 0 };
+            let lane_end = end_offset(batches);
+            let first_retained_if = |drops_all: bool| if drops_all { lane_end } else { 0 };
             let kept_from = match &what_if {
-                None => all_or_none(has_expired(&settings)),
-                Some(WhatIf::Settings(settings)) => all_or_none(has_expired(settings)),
-                Some(WhatIf::ReceivedBeforeMs(time)) => all_or_none(*time > now - HOUR_MS),
+                None => first_retained_if(has_expired(&settings)),
+                Some(WhatIf::Settings(settings)) => first_retained_if(has_expired(settings)),
+                Some(WhatIf::ReceivedBeforeMs(time)) => first_retained_if(*time > now - HOUR_MS),
                 Some(WhatIf::TrimmedBefore(before)) => {
                     Cursor::from_bytes(before).unwrap().next(origin, partition).0
                 }
@@ -248,9 +248,9 @@ impl ClusterService for Node {
                 lane: Some(Lane { stream: StreamId(row.id), partition, origin }.into()),
                 origin_region: REGION.to_owned(),
                 first,
-                next: end,
+                next: lane_end,
                 bytes: total_bytes(batches),
-                oldest_ms: (first < end).then_some(now - HOUR_MS),
+                oldest_ms: (first < lane_end).then_some(now - HOUR_MS),
                 kept_from: kept_from.max(first),
                 unread_by: vec![],
                 is_held: false,

@@ -31,7 +31,7 @@ pub struct Faults {
     pub response_delay: Duration,
     /// If set, batches for partition 0 are rejected with this retry delay.
     pub reject_partition_zero: Option<Duration>,
-    /// If set, marks never report `caught_up`, as on an isolated node.
+    /// If set, a subscription's progress reports never say `caught_up`, as on an isolated node.
     pub never_caught_up: bool,
     /// The number of subscriptions that fail with a damage error after their first batches.
     pub damaged_subscriptions: u32,

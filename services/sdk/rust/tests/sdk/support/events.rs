@@ -32,8 +32,8 @@ impl Node {
     /// Returns the id and the settings of a stream, or `None` if it does not exist.
     async fn find_stream(&self, stream: Option<v1::StreamRef>) -> Option<(StreamId, v1::StreamSettings)> {
         let request = Request::new(v1::GetStreamRequest { stream });
-        let row = self.bus.service().get_stream(request).await.ok()?.into_inner().stream?;
-        Some((StreamId(row.id), row.settings?))
+        let stream_metadata = self.bus.service().get_stream(request).await.ok()?.into_inner().stream?;
+        Some((StreamId(stream_metadata.id), stream_metadata.settings?))
     }
 
     /// Counts a batch, and rejects it unless its shard has a running leader.
@@ -59,8 +59,8 @@ impl Node {
         let (stream, settings) =
             self.find_stream(request.stream.clone()).await.unwrap_or((StreamId(0), Default::default()));
         self.route(stream, Partition(request.partition))?;
-        // Remove the durability requirement from the request, because the fake bus has one region and would reject
-        // more.
+        // Remove the durability requirement from the request, because the single-region fake bus would reject a
+        // request for several regions.
         let regions = request.durability.take().map_or(0, |durability| durability.regions);
         let mut published = self.bus.publish(&request)?;
         self.control.lock().duplicate_batches += u64::from(published.duplicate);
@@ -72,10 +72,10 @@ impl Node {
 
     /// Waits until `count` regions have the stored events or the deadline passes, and lists the regions in `position`.
     async fn await_regions(&self, position: &mut v1::Position, count: u32, deadline_ms: u64) {
-        let mut changes = self.control_changed.subscribe();
+        let mut change_rx = self.control_changed.subscribe();
         let regions = || [&[REGION.to_owned()][..], &self.control.lock().mirrored_to].concat();
         let enough_regions =
-            async { while regions().len() < count as usize && changes.changed().await.is_ok() {} };
+            async { while regions().len() < count as usize && change_rx.changed().await.is_ok() {} };
         let timeout =
             if deadline_ms == 0 { DEFAULT_DURABILITY_TIMEOUT } else { Duration::from_millis(deadline_ms) };
         let _ = tokio::time::timeout(timeout, enough_regions).await;
@@ -207,7 +207,7 @@ impl EventService for Node {
         let (control, mut batches) = (self.control.clone(), 0);
         let responses = responses.flat_map(move |mut response| {
             let faults = &mut control.lock().faults;
-            let mut damage = None;
+            let mut damage_error = None;
             match response.as_mut().ok().and_then(|response| response.response.as_mut()) {
                 Some(Message::Mark(mark)) => mark.caught_up &= !faults.never_caught_up,
                 Some(Message::Batch(_)) => {
@@ -215,12 +215,12 @@ impl EventService for Node {
                     if batches == BATCHES_BEFORE_DAMAGE && faults.damaged_subscriptions > 0 {
                         faults.damaged_subscriptions -= 1;
                         let error = ApiError::new(Reason::Damaged, "the next batch is damaged");
-                        damage = Some(Err(Status::from(error)));
+                        damage_error = Some(Err(Status::from(error)));
                     }
                 }
                 _ => {}
             }
-            futures::stream::iter(std::iter::once(response).chain(damage))
+            futures::stream::iter(std::iter::once(response).chain(damage_error))
         });
         Ok(Response::new(responses.boxed()))
     }

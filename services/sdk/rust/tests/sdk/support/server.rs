@@ -32,8 +32,8 @@ const REBIND_TIMEOUT: Duration = Duration::from_secs(60);
 /// A server on a runtime of its own, so that killing it kills its connections too.
 pub struct FakeServer {
     pub address: SocketAddr,
-    /// Bound but not listening, so that no other socket is assigned the port while the server is down.
-    _port: TcpSocket,
+    /// A socket that is bound but not listening. It reserves the port while the server is down.
+    _port_reservation: TcpSocket,
     pub bus: FakeBus,
     pub control: Arc<Mutex<RegionControl>>,
     id: u32,
@@ -52,7 +52,7 @@ impl FakeServer {
     /// leaders are assigned.
     pub fn start_region(seed: u64, partitions: u32, nodes: u32) -> Vec<Self> {
         let bus = FakeBus::new().with_stream(STREAM, partitions);
-        // Installs the hooks.
+        // Install the fake bus's test hooks, which the first call to `hooks` does.
         bus.hooks(|_| ());
         let control = Arc::new(Mutex::new(RegionControl::default()));
         let control_changed = watch::Sender::new(());
@@ -66,8 +66,16 @@ impl FakeServer {
                 (bus.clone(), Arc::clone(&control), control_changed.clone());
             control.lock().placement.endpoints.insert(id, format!("http://{address}"));
             let seed = seed + u64::from(id);
-            let mut server =
-                Self { address, _port: port, bus, control, id, control_changed, runtime: None, seed };
+            let mut server = Self {
+                address,
+                _port_reservation: port,
+                bus,
+                control,
+                id,
+                control_changed,
+                runtime: None,
+                seed,
+            };
             server.run(listener);
             server
         };
@@ -76,9 +84,9 @@ impl FakeServer {
 
     /// Waits until `condition` holds. It is checked again whenever a node has handled a batch.
     pub async fn wait_until(&self, condition: impl Fn(&RegionControl) -> bool) {
-        let mut changes = self.control_changed.subscribe();
+        let mut change_rx = self.control_changed.subscribe();
         while !condition(&self.control.lock()) {
-            changes.changed().await.unwrap();
+            change_rx.changed().await.unwrap();
         }
     }
 
@@ -110,8 +118,9 @@ impl FakeServer {
 
     /// Assigns exactly these partitions to every group member.
     pub fn assign(&self, partitions: &[u32]) {
-        let row = |&partition: &u32| v1::AssignedPartition { partition, epoch: 1, ..Default::default() };
-        self.bus.reassign(|assignment| *assignment = partitions.iter().map(row).collect());
+        let to_assigned_partition =
+            |&partition: &u32| v1::AssignedPartition { partition, epoch: 1, ..Default::default() };
+        self.bus.reassign(|assignment| *assignment = partitions.iter().map(to_assigned_partition).collect());
     }
 
     /// Asks the member to give up a partition, which stays assigned until a heartbeat omits it.

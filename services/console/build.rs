@@ -47,7 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let uncompressed_code = generate_include(index.to_string());
         writeln!(
             table_code,
-            "File {{ path: {path:?}, hash: {hash:?}, plain: {uncompressed_code}, gzip: {gzip_code} }},"
+            "EmbeddedAsset {{ path: {path:?}, hash: {hash:?}, uncompressed: {uncompressed_code}, gzip: {gzip_code} }},"
         )?;
     }
     fs::write(out_dir.join("files.rs"), table_code + "]")?;

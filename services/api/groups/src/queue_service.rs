@@ -149,7 +149,7 @@ impl QueueApi {
         let resource = Resource::Stream(tenant.name.clone(), name);
         state.access().authorize(principal, Permission::Publish, &resource).map_err(|denied| {
             let message = format!(
-                "cannot use {stream} as the dead-letter stream: {denied}. Alternatively, choose another stream"
+                "cannot use {stream} as the dead-letter stream: {denied}. Get access to it, or choose another stream"
             );
             ApiError::new(Reason::PermissionDenied, message)
                 .with("principal", principal)

@@ -91,7 +91,7 @@ macro_rules! name_newtype {
             /// [`NameError`] if the name is invalid.
             pub fn new(name: impl Into<String>) -> Result<Self, NameError> {
                 let name = name.into();
-                validate($kind, &name)?;
+                validate_name($kind, &name)?;
                 Ok(Self(name))
             }
 

@@ -145,7 +145,7 @@ pub fn build_peer_validator(catalog: CatalogHandle, allow_founding: bool) -> Pee
                     Err(ApiError::new(
                         Reason::NotReady,
                         format!(
-                            "the remote node has no catalog and will not bootstrap a cluster: {veto_reason}"
+                            "the contacted node is not in a cluster yet, and must not bootstrap one: {veto_reason}"
                         ),
                     ))
                 },

@@ -107,6 +107,18 @@ var resourceCases = []resourceCase{
 			cluster: stages{"map[eu:map[retention_ms:60000]]", "map[ap:map[retention_bytes:5]]"}},
 		{name: "deletion_protection", config: stages{"true", "false"}, cluster: stages{"true", "", "true"}},
 	}},
+	// An import also lists these settings in `labels`. TestTopicSettingsImportWithoutChanges covers it.
+	{kind: "stream", label: "topic", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		stream, err := c.fetchStream(ctx, "table", "topic")
+		return fieldsOf(err, stream, stream.GetName())
+	}, attributes: []attributeCase{
+		{name: "tenant", config: always("meridian_tenant.it.name"), cluster: always("table")},
+		{name: "name", field: "stream", config: always(`"topic"`), cluster: always("topic")},
+		{name: "deletion_protection", config: always("false"), local: true},
+		{name: "max_message_bytes", field: "effective_max_message_bytes", config: stages{"2000000", "3000000"}, cluster: stages{"2000000", "3000000"}},
+		{name: "cleanup_policy", field: "effective_cleanup_policy", config: stages{`"compact"`, `"compact,delete"`},
+			cluster: stages{"CLEANUP_POLICY_COMPACT", "CLEANUP_POLICY_COMPACT_DELETE", "CLEANUP_POLICY_DELETE"}},
+	}},
 	{kind: "consumer_group", importID: "table/orders@billing", read: groupFields("billing"), attributes: groupCases("billing")},
 	// Removing the scope replaces a queue, so the settings are tested on another one.
 	{kind: "queue", label: "scoped", importID: "table/orders@scoped", read: groupFields("scoped"), attributes: groupCases("scoped")},

@@ -47,8 +47,6 @@ var exclusions = map[string]string{
 
 	"QueueService.PutShareGroupSettings":  "Kafka's admin clients call it. The queue resource has the same settings.",
 	"QueueService.ListShareGroupSettings": "Kafka's admin clients and backups call it.",
-	"StreamSettings.max_message_bytes":    "It is stored as the label `kafka.max.message.bytes`, which `labels` manages.",
-	"StreamSettings.cleanup_policy":       "It is stored as the label `kafka.cleanup.policy`, which `labels` manages.",
 
 	"BillingService.StartMetering":     "The first organisation does it, and it cannot be undone. For another window: `meridian billing start`.",
 	"BillingService.GetMetering":       "It changes with each window: `meridian billing status`.",

@@ -45,6 +45,8 @@ type streamModel struct {
 	RetentionBytes      types.Int64  `tfsdk:"retention_bytes"`
 	RegionRetention     types.Map    `tfsdk:"region_retention"`
 	MinRegions          types.Int64  `tfsdk:"min_regions"`
+	MaxMessageBytes     types.Int64  `tfsdk:"max_message_bytes"`
+	CleanupPolicy       types.String `tfsdk:"cleanup_policy"`
 	DeletionProtection  types.Bool   `tfsdk:"deletion_protection"`
 	ID                  types.String `tfsdk:"id"`
 	EffectivePartitions types.Int64  `tfsdk:"effective_partitions"`
@@ -87,12 +89,15 @@ func (r *streamResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 				MarkdownDescription: "Number of partitions, from 1 to 1,024. Defaults to 4 for a new stream. " +
 					"You can only increase the number, which moves some keys to other partitions."},
 			"labels": schema.MapAttribute{Optional: true, ElementType: types.StringType,
-				MarkdownDescription: "Complete set of the stream's labels. `{}` removes labels that were set outside Terraform; " +
+				MarkdownDescription: "Complete set of the stream's labels, apart from those that `max_message_bytes` and `cleanup_policy` set. " +
+					"`{}` removes labels that were set outside Terraform; " +
 					"omitting the attribute leaves them unchanged."},
-			"retention_ms":     retentionTime("How long events are retained"),
-			"retention_bytes":  retentionSize("Maximum bytes retained for each lane (the events that one region writes to one partition)"),
-			"region_retention": regionRetention(),
-			"min_regions":      minRegions(),
+			"retention_ms":      retentionTime("How long events are retained"),
+			"retention_bytes":   retentionSize("Maximum bytes retained for each lane (the events that one region writes to one partition)"),
+			"region_retention":  regionRetention(),
+			"min_regions":       minRegions(),
+			"max_message_bytes": maxMessageBytes(),
+			"cleanup_policy":    cleanupPolicy(),
 			"deletion_protection": schema.BoolAttribute{Optional: true, Computed: true, Default: booldefault.StaticBool(true),
 				MarkdownDescription: "Whether Terraform and the cluster refuse to delete the stream and its events. Defaults to `true`. " +
 					"To delete the stream, set this to `false` and apply first. " +
@@ -145,6 +150,7 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 			}
 		}
 	}
+	plan.planTopicSettings(ctx, req.Config, &state, &resp.Diagnostics)
 	desired := plan.withDefaultsForRemoved(&state)
 	if !isNew {
 		state.planReplacement(&plan, resp)
@@ -170,6 +176,7 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 			plan.EffectiveLabels = state.EffectiveLabels
 		}
 	}
+	plan.EffectiveLabels = desired.withTopicSettings(plan.EffectiveLabels)
 	resp.Diagnostics.Append(resp.Plan.Set(ctx, &plan)...)
 }
 
@@ -180,6 +187,11 @@ func (m streamModel) withDefaultsForRemoved(state *streamModel) *streamModel {
 	resetIfRemoved(&m.RegionRetention, state.RegionRetention, types.MapValueMust(regionRetentionType, nil))
 	resetIfRemoved(&m.MinRegions, state.MinRegions, types.Int64Value(0))
 	resetIfRemoved(&m.Labels, state.Labels, types.MapValueMust(types.StringType, nil))
+	// If `labels` is managed, it decides whether the label of a removed attribute stays.
+	if m.Labels.IsNull() {
+		resetIfRemoved(&m.MaxMessageBytes, state.MaxMessageBytes, types.Int64Value(0))
+		resetIfRemoved(&m.CleanupPolicy, state.CleanupPolicy, types.StringValue(""))
+	}
 	return &m
 }
 
@@ -230,9 +242,7 @@ func (m *streamModel) setFrom(ctx context.Context, stream *v1.Stream) diag.Diagn
 	if imported || m.Partitions.ValueInt64() > m.EffectivePartitions.ValueInt64() {
 		m.Partitions = m.EffectivePartitions
 	}
-	if imported && len(labels) > 0 || !m.Labels.IsNull() {
-		m.Labels = m.EffectiveLabels
-	}
+	m.setLabelsFrom(labels, imported)
 	if m.DeletionProtection.IsNull() {
 		m.DeletionProtection = types.BoolValue(true)
 	}
@@ -253,11 +263,14 @@ func (m *streamModel) applyTo(ctx context.Context, settings *v1.StreamSettings) 
 	}
 	m.applyMinRegionsTo(settings)
 	diags := m.applyRetentionTo(ctx, settings)
-	if m.Labels.IsNull() {
-		return diags
+	labels := m.Labels
+	if labels.IsNull() {
+		var conversion diag.Diagnostics
+		labels, conversion = types.MapValueFrom(ctx, types.StringType, settings.GetLabels())
+		diags.Append(conversion...)
 	}
 	settings.Labels = map[string]string{}
-	diags.Append(m.Labels.ElementsAs(ctx, &settings.Labels, false)...)
+	diags.Append(m.withTopicSettings(labels).ElementsAs(ctx, &settings.Labels, false)...)
 	return diags
 }
 
@@ -376,7 +389,10 @@ func (r *streamResource) Update(ctx context.Context, req resource.UpdateRequest,
 	}
 	if stream != nil {
 		r.streamsOf(plan.Tenant.ValueString()).put(plan.Name.ValueString(), stream)
+		// With ignore_changes, the planned labels can hold the old value of a topic setting. Terraform requires them unchanged.
+		planned := plan.Labels
 		resp.Diagnostics.Append(plan.setFrom(ctx, stream)...)
+		plan.Labels = planned
 		resp.Diagnostics.Append(resp.Private.SetKey(ctx, versionKey, encodeVersion(stream))...)
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)

@@ -11,7 +11,8 @@ use meridian_sdk::{Admin, Reason, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{human, output, prompt};
-use meridian_types::StreamId;
+use meridian_types::settings::CleanupPolicy;
+use meridian_types::{StreamId, limits};
 use serde::Serialize;
 
 use crate::deletions;
@@ -199,6 +200,10 @@ struct StreamRow {
     /// Number of regions that must store an event before it is acknowledged. With 0, the publisher decides.
     min_regions: u32,
     deletion_protection: bool,
+    /// The configured size limit, if any. Below 1 MiB, it applies only to Kafka producers.
+    max_message_bytes: Option<usize>,
+    /// The Kafka cleanup policy that applies.
+    cleanup_policy: String,
     labels: BTreeMap<String, String>,
     created_at_ms: u64,
     version: u64,
@@ -438,6 +443,7 @@ impl From<Stream> for StreamRow {
     fn from(stream: Stream) -> Self {
         let name = stream.name.unwrap_or_default();
         let settings = stream.settings.unwrap_or_default();
+        let has_retention = settings.retention_ms.is_some() || settings.retention_bytes.is_some();
         Self {
             name: name.stream,
             tenant: name.tenant,
@@ -455,6 +461,8 @@ impl From<Stream> for StreamRow {
                 .collect(),
             min_regions: settings.min_regions,
             deletion_protection: settings.deletion_protection.unwrap_or_default(),
+            max_message_bytes: limits::message_bytes(&settings.labels),
+            cleanup_policy: CleanupPolicy::effective(&settings.labels, has_retention).to_string(),
             labels: settings.labels,
             created_at_ms: stream.created_at_ms,
             version: stream.version,
@@ -475,6 +483,14 @@ impl StreamRow {
             self.name
         );
         Err(Failure { exit: Exit::Rejected, message })
+    }
+
+    fn event_size_text(&self) -> String {
+        let limit = format!("at most {}", human::bytes(limits::event_bytes(&self.labels) as u64));
+        match self.max_message_bytes.filter(|bytes| *bytes < limits::EVENT_BYTES) {
+            Some(bytes) => format!("{limit} (Kafka batches: {})", human::bytes(bytes as u64)),
+            None => limit,
+        }
     }
 
     fn retention_text(&self) -> (String, String) {
@@ -500,6 +516,8 @@ fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
         let overrides: Vec<String> = time_limit.into_iter().chain(size_limit).collect();
         output::line(format_args!("  in {region}: {}", overrides.join(", ")))?;
     }
+    output::line(format_args!("event size:  {}", row.event_size_text()))?;
+    output::line(format_args!("cleanup:     {} (Kafka's cleanup.policy)", row.cleanup_policy))?;
     if row.min_regions > 1 {
         output::line(format_args!(
             "min regions: {} (regions that must store an event before it is acknowledged)",
@@ -568,6 +586,26 @@ mod tests {
         assert_eq!(
             unlimited_settings,
             StreamSettings { retention_ms: None, retention_bytes: None, ..old_settings }
+        );
+    }
+
+    #[test]
+    fn topic_settings_are_shown_as_settings() {
+        let row = |options: &str| {
+            let settings = apply_update(StreamSettings::default(), &update(options));
+            StreamRow::from(Stream { settings: Some(settings), ..Stream::default() })
+        };
+        let json = serde_json::to_value(row("--max-message-bytes 5MiB --cleanup-policy compact")).unwrap();
+        assert_eq!(json["max_message_bytes"], 5_242_880);
+        assert_eq!(json["cleanup_policy"], "compact");
+        assert_eq!(json["labels"]["kafka.cleanup.policy"], "compact");
+        assert_eq!(row("--cleanup-policy compact --retention 1d").cleanup_policy, "compact,delete");
+        let defaults = row("--partitions 1");
+        assert_eq!((defaults.max_message_bytes, defaults.cleanup_policy.as_str()), (None, "delete"));
+        assert_eq!(row("--max-message-bytes 5MiB").event_size_text(), "at most 5.0 MiB");
+        assert_eq!(
+            row("--max-message-bytes 2KiB").event_size_text(),
+            "at most 1.0 MiB (Kafka batches: 2.0 KiB)"
         );
     }
 

@@ -31,7 +31,10 @@ impl HclValue {
 
     /// Returns whether the value is rendered with one line per entry.
     fn has_entries(&self) -> bool {
-        matches!(self, Self::Map(_) | Self::Objects(_) | Self::LabelledObjects(_))
+        match self {
+            Self::Map(entries) => !entries.is_empty(),
+            _ => matches!(self, Self::Objects(_) | Self::LabelledObjects(_)),
+        }
     }
 
     fn render(&self) -> String {
@@ -47,6 +50,7 @@ impl HclValue {
             Self::List(values) => {
                 format!("[{}]", values.iter().map(Self::render).collect::<Vec<_>>().join(", "))
             }
+            Self::Map(entries) if entries.is_empty() => "{}".to_owned(),
             Self::Map(entries) => render_multiline_map(
                 entries.iter().map(|(key, value)| (quote_string(key), quote_string(value))),
             ),

@@ -12,6 +12,8 @@ use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output, suggest};
 use meridian_types::TenantName;
+use meridian_types::limits::BATCH_BYTES;
+use meridian_types::settings::{CleanupPolicy, Labels, MaxMessageBytes, Setting};
 
 use self::billing::add_billing;
 use self::groups::add_groups;
@@ -144,12 +146,25 @@ fn retention_limits(retention: &RegionRetention) -> Vec<(&'static str, i64)> {
     bounds.into_iter().filter_map(|(name, value)| Some((name, to_terraform_limit(value?)))).collect()
 }
 
+/// Removes a setting's label and returns the setting. A label that the Terraform attribute would spell differently
+/// stays, so that the import plans no change.
+fn take_setting<S: Setting>(labels: &mut Labels, is_allowed: impl Fn(&S) -> bool) -> Option<S> {
+    let setting =
+        S::get(labels).filter(|setting| is_allowed(setting) && labels[S::LABEL] == setting.to_string())?;
+    labels.remove(S::LABEL);
+    Some(setting)
+}
+
 async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Admin) -> Result<(), Failure> {
     for stream in admin.list_streams().await? {
         let name = stream.name.unwrap_or_default().stream;
         let settings = stream.settings.unwrap_or_default();
-        let mut labels: Vec<(String, String)> = settings.labels.into_iter().collect();
-        labels.sort();
+        let mut labels = settings.labels;
+        // An import sets `labels` if the stream has any, so the attribute is written even if it ends up empty.
+        let has_labels = !labels.is_empty();
+        let max_bytes =
+            take_setting(&mut labels, |bytes: &MaxMessageBytes| (1..=BATCH_BYTES as u64).contains(&bytes.0));
+        let policy = take_setting(&mut labels, |_: &CleanupPolicy| true);
         let regions: Vec<_> = settings
             .region_retention
             .iter()
@@ -172,8 +187,13 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
                 "min_regions",
                 (settings.min_regions > 0).then_some(HclValue::Number(settings.min_regions.into())),
             )
+            .with_optional(
+                "max_message_bytes",
+                max_bytes.map(|bytes| HclValue::Number(to_terraform_limit(bytes.0))),
+            )
+            .with_optional("cleanup_policy", policy.map(|policy| HclValue::Text(policy.to_string())))
             .with_optional("deletion_protection", settings.deletion_protection.map(HclValue::Bool))
-            .with_optional("labels", (!labels.is_empty()).then_some(HclValue::Map(labels)))
+            .with_optional("labels", has_labels.then(|| HclValue::Map(labels.into_iter().collect())))
             .with_optional("region_retention", (!regions.is_empty()).then_some(HclValue::Objects(regions)));
         let resource_name =
             if *tenant == TenantName::default() { name.clone() } else { format!("{tenant}_{name}") };

@@ -22,9 +22,9 @@ func TestExportImportsWithoutChanges(t *testing.T) {
 		return string(output)
 	}
 	meridian("tenant", "create", "taken-over")
-	meridian("stream", "create", "2024.orders", "--tenant", "taken-over", "--label", `team=a "${b}"`)
+	meridian("stream", "create", "2024.orders", "--tenant", "taken-over", "--label", `team=a "${b}"`, "--cleanup-policy", "compact")
 	meridian("stream", "create", "2024_orders", "--tenant", "taken-over", "--partitions", "7",
-		"--retention", "7d", "--region-retention", "eu=1d", "--region-retention", "ap=forever", "--min-regions", "2")
+		"--retention", "7d", "--region-retention", "eu=1d", "--region-retention", "ap=forever", "--min-regions", "2", "--max-message-bytes", "2MiB")
 	meridian("group", "create", "2024_orders", "billing", "--scope", "global", "--tenant", "taken-over", "--region", "us")
 	meridian("queue", "create", "2024_orders", "mails", "--max-tries", "3", "--ordered-by-key", "--tenant", "taken-over", "--region", "us")
 	meridian("service-account", "create", "taken-over")

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use meridian_sdk::v1::ShareGroupSettings;
+use meridian_sdk::{Client, ClientOptions};
+use meridian_types::TenantName;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{DevCluster, TestUser};
+use super::{DevCluster, TestUser, endpoint};
 
 /// A stream's events in order, by partition and origin, without the fields that a restore does not preserve.
 type EventsByLane = BTreeMap<(u64, String), Vec<Value>>;
@@ -294,5 +297,48 @@ fn restores_large_event_after_size_limit_is_lowered() {
         };
         assert_eq!(labels_of(name), labels_of("big"));
     }
+    dev.stop();
+}
+
+#[test]
+fn restores_share_group_settings_of_each_tenant() {
+    let user = TestUser(TempDir::new().unwrap());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let start = |name: &str| {
+        let dir = user.0.path().join(name);
+        (DevCluster::start(&user, &dir, ""), endpoint(&dir.join("cluster.json")))
+    };
+    let admin = |node: &str, tenant: &str| {
+        let options = ClientOptions { tenant: TenantName::new(tenant).unwrap(), ..ClientOptions::default() };
+        Client::connect(vec![node.to_owned()], options).unwrap().admin()
+    };
+    let put = |node: &str, tenant: &str, settings: ShareGroupSettings| {
+        runtime.block_on(async { admin(node, tenant).put_share_group_settings(settings).await }).unwrap();
+    };
+    let list = |node: &str, tenant: &str| {
+        runtime.block_on(async { admin(node, tenant).list_share_group_settings().await }).unwrap()
+    };
+    let settings = |group: &str, lease_ms: u64, max_tries: u32| ShareGroupSettings {
+        group: group.to_owned(),
+        lease_ms,
+        max_tries,
+    };
+
+    let (dev, node) = start("original");
+    user.run_ok(&format!("stream create orders --partitions 1 --endpoint {node}"));
+    user.run_ok(&format!("tenant create shop --endpoint {node}"));
+    put(&node, "default", settings("bills", 2000, 0));
+    put(&node, "default", settings("mails", 3000, 4));
+    // This tenant has no streams.
+    put(&node, "shop", settings("mails", 0, 7));
+    user.run_ok(&format!("backup create backups --endpoint {node}"));
+    dev.stop();
+
+    // A restore keeps the settings that a group already has.
+    let (dev, node) = start("replacement");
+    put(&node, "default", settings("bills", 9000, 0));
+    user.run_ok(&format!("backup restore backups --endpoint {node}"));
+    assert_eq!(list(&node, "default"), [settings("bills", 9000, 0), settings("mails", 3000, 4)]);
+    assert_eq!(list(&node, "shop"), [settings("mails", 0, 7)]);
     dev.stop();
 }

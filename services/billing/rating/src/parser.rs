@@ -89,7 +89,9 @@ fn parse_periods(card: &TomlSection) -> Result<Vec<PricingPeriod>, CardError> {
         let (next_start, (previous_entry, section)) = (periods[index].0.first_day, &mut periods[index - 1]);
         let expected_end = next_start.previous();
         let problem = if previous_entry.first_day == next_start {
-            format!("overlapping periods: two periods start on {next_start}; merge them, or change the `from` date of one")
+            format!(
+                "overlapping periods: two periods start on {next_start}; merge them, or change the `from` date of one"
+            )
         } else if !section.has("until") || previous_entry.last_day == expected_end {
             previous_entry.last_day = expected_end;
             continue;

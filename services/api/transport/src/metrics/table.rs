@@ -75,10 +75,10 @@ macro_rules! metrics {
         pub fn list_metrics() -> Vec<MetricDescription> {
             let mut rows = vec![$(row::<$type>(stringify!($name), $help),)*];
             let old = [$((row::<$old_type>(stringify!($old), ""), full_name(stringify!($renamed))),)*];
-            for (row, renamed) in old {
-                let now = rows.iter().find(|now| now.name.trim_end_matches("_total") == renamed);
-                let renamed = now.map(|now| now.name.clone());
-                rows.push(MetricDescription { renamed, ..row });
+            for (row, new_name) in old {
+                let now = rows.iter().find(|now| now.name.trim_end_matches("_total") == new_name);
+                let replacement_name = now.map(|now| now.name.clone());
+                rows.push(MetricDescription { replacement_name, ..row });
             }
             rows
         }
